@@ -118,9 +118,10 @@ fn launches_allowed(input: &PlanInput) -> usize {
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
-    // A person may still want the data of a given-up volume.
+    // A person may still want the data of a given-up volume. But a ready node must not end in place of an absent one.
     let has_given_up = |i: &InstanceRecord| input.state.given_up_volumes().any(|volume| Some(volume.record.node) == i.node);
-    victims.sort_by_key(|i| (has_given_up(i), worth(input, i), u32::MAX - i.ordinal));
+    let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
+    victims.sort_by_key(|i| (is_present(i), has_given_up(i), worth(input, i), u32::MAX - i.ordinal));
     decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
 }
 

@@ -163,6 +163,7 @@ impl Observed {
     }
 
     pub fn set_unreachable(&mut self, node: NodeId) {
+        self.reach.doubt(node);
         self.unreachable.insert(node);
     }
 

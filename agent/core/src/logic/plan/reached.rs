@@ -37,17 +37,20 @@ struct Known {
     /// The time of the first failure that has counted since the last success.
     failed_since: Option<u64>,
     obstacle: Option<Obstacle>,
+    /// Another call has failed since the last attempt.
+    is_doubted: bool,
 }
 
 impl Reach {
     /// Records the result of an attempt. `heard_at`: when the node last sent a message.
     pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, heard_at: u64, now: u64) {
-        let new = || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None };
+        let new =
+            || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
         let known = self.known.entry(node).or_insert_with(new);
         if known.address != address {
             *known = new();
         }
-        known.tested_at = now;
+        (known.tested_at, known.is_doubted) = (now, false);
         match obstacle {
             None => (known.is_reached, known.failed_since, known.obstacle) = (true, None, None),
             // The node may have stopped.
@@ -57,6 +60,13 @@ impl Reach {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
+        }
+    }
+
+    /// A call to the node has failed, so the next attempt must not wait for a minute.
+    pub fn doubt(&mut self, node: NodeId) {
+        if let Some(known) = self.known.get_mut(&node) {
+            known.is_doubted = true;
         }
     }
 
@@ -92,7 +102,7 @@ impl Reach {
 
     pub(super) fn is_due(&self, node: &NodeRecord, now: u64) -> bool {
         self.known.get(&node.id).filter(|known| known.address == node.address).is_none_or(|known| {
-            let wait_ms = if known.is_reached && known.failed_since.is_none() { TEST_AGAIN_MS } else { RETRY_MS };
+            let wait_ms = if known.is_reached && known.failed_since.is_none() && !known.is_doubted { TEST_AGAIN_MS } else { RETRY_MS };
             known.tested_at + wait_ms <= now
         })
     }

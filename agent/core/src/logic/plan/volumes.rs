@@ -1,7 +1,10 @@
 //! Deletes the data of given-up volumes when their time is over.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{command::Command, volume::VolumeChange};
+use crate::model::{
+    command::Command,
+    volume::{GivenUpVolume, VolumeChange},
+};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {
@@ -12,9 +15,19 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
         } else if input.state.nodes.get(&node).is_some_and(|node| input.is_alive(node))
+            && !may_be_in_use(input, volume)
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
             decisions.push(Decision::Call(Call::DeleteVolume { node, name: Some(volume.name.clone()), number }));
         }
     }
+}
+
+/// Whether a task that had the volume has not ended yet. Its node may not know that it must stop, and may even start it again.
+fn may_be_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
+    let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
+    ending.any(|task| {
+        let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        spec.is_none_or(|spec| spec.data().any(|name| name == volume.name))
+    })
 }
