@@ -65,11 +65,11 @@ fn project_of(command: &Command) -> Option<Project> {
     }
 }
 
-/// A project's script, keys and services, as text. (Without `healthy`, which any entry may change.)
-fn belongings(state: &State, project: &Project) -> String {
+/// A project's script, keys and services. (Without `healthy`, which any entry may change.)
+fn belongings(state: &State, project: &Project) -> impl PartialEq + use<> {
     let services = state.services.values().filter(|service| project.owns(&service.name));
-    let services: Vec<_> = services.map(|s| (&s.name, s.version, &s.specs, s.replicas_by_hand, s.last_completed)).collect();
-    format!("{:?} {:?} {services:?}", state.script_of(project), state.keys_of(project))
+    let services: Vec<_> = services.map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed)).collect();
+    (state.script_of(project).cloned(), state.keys_of(project).cloned(), services)
 }
 
 impl World {
