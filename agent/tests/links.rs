@@ -252,6 +252,9 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
     let report = |node| Report {
         node,
         boot: 1,
+        applied: 0,
+        leads: false,
+        doubled: false,
         address: "127.0.0.1:1".into(),
         cpus: 1,
         memory: 1,
@@ -268,6 +271,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
     };
     // An answer in which `there` says that it leads.
     let leads = |there: &End, address: &str| Answer::Reported {
+        log: Default::default(),
         leader: there.node,
         leader_address: address.to_owned(),
         managers: vec![Peer { node: there.node, address: address.to_owned(), public_key: there.key.clone() }],

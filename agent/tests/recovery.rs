@@ -1,10 +1,12 @@
 //! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers.
+//! Also tests data folders that are old copies, or that two machines use.
 
 mod common;
 
 use agent::drivers::pki;
 use common::{BOUND, Daemon, until};
 use proto::{Channel, ChannelLimits, v1, v1::write_request::Op};
+use std::{fs, path::Path, process::Command};
 use tonic::{Code, Status};
 
 fn recover(node: &Daemon, lost: &[String]) -> Result<v1::RecoverReply, Status> {
@@ -127,4 +129,83 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     nodes[0].until("a leader", |status| status.leader.is_some());
     assert_eq!(nodes[0].value("k").expect("the cluster answers").as_deref(), Some("after"));
     assert_eq!(pki::KeyFiles::new(&nodes[0].data()).keyring().expect("the identity is complete").map(|k| k.epoch), Some(1));
+}
+
+/// Replaces a folder with a copy of another one.
+fn copy_folder(from: &Path, to: &Path) {
+    let _ = fs::remove_dir_all(to);
+    assert!(Command::new("cp").arg("-a").args([from, to]).status().expect("cp starts").success());
+}
+
+fn back_up(node: &mut Daemon) {
+    node.kill();
+    copy_folder(&node.data(), &node.folder().join("backup"));
+    node.start();
+}
+
+fn restore(node: &mut Daemon) {
+    node.kill();
+    copy_folder(&node.folder().join("backup"), &node.data());
+    node.start();
+}
+
+fn says(lines: &[String], words: &str) -> bool {
+    lines.iter().any(|line| line.contains(words))
+}
+
+#[test]
+fn old_and_copied_data_folders_lose_no_write_and_are_named() {
+    let mut voter = Daemon::originate();
+    voter.until("the node leads", |status| status.leader.is_some());
+    let mut learner = Daemon::join("n2", &voter.token("manager"), &[&voter.address]);
+    let status = voter.until("a voter and a learner", |status| status.learners.len() == 1);
+    let has = |node: &Daemon, key| {
+        until("the node has the key", BOUND, || node.status().ok().and_then(|_| own_value(node, key)));
+    };
+    voter.set("early", "v").expect("the leader answers");
+    has(&learner, "early");
+    back_up(&mut voter);
+    back_up(&mut learner);
+    until("the write succeeds", BOUND, || voter.set("late", "v").ok());
+    has(&learner, "late");
+
+    restore(&mut learner);
+    voter.until("the status names the old folder", |status| says(&status.notes, "node n2 came back with an old copy"));
+    has(&learner, "late");
+
+    let mut copy = Daemon::new("originate = true\n");
+    copy_folder(&voter.folder().join("backup"), &copy.data());
+    copy.start();
+    voter
+        .until("the status names the copy", |status| says(&status.problems, "node n1 runs twice") && says(&status.problems, &copy.address));
+    copy.until_it_says("another machine runs with the same data folder");
+    assert_eq!(stale_status(&copy).leader, None);
+    copy.kill();
+
+    // The only voter does not lead with old data, and the advice in its answer keeps the write.
+    restore(&mut voter);
+    until("the refusal names the way out", BOUND, || voter.set("k", "v").err().filter(|status| status.message().contains("disco recover")));
+    voter.kill();
+    until("the learner continues", BOUND, || recover(&learner, &[id_of(&status, "n1")]).ok());
+    has(&learner, "late");
+}
+
+#[test]
+fn a_worker_reveals_that_the_only_manager_has_lost_writes() {
+    let mut manager = Daemon::originate();
+    manager.until("the node leads", |status| status.leader.is_some());
+    let mut worker = Daemon::join("w", &manager.token("worker"), &[&manager.address]);
+    manager.until("the worker is ready", |status| status.nodes.iter().filter(|node| node.state == "ready").count() == 2);
+    back_up(&mut manager);
+    worker.kill();
+    for _ in 0..20 {
+        until("the write succeeds", BOUND, || manager.set("k", "v").ok());
+    }
+    // The worker writes this file when the leader answers it.
+    let managers = worker.data().join("managers");
+    fs::remove_file(&managers).expect("the worker knows its managers");
+    worker.start();
+    until("the worker has new orders", BOUND, || managers.exists().then_some(()));
+    restore(&mut manager);
+    manager.until("the status names the loss", |status| says(&status.problems, "writes are lost: node w has seen"));
 }

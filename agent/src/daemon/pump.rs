@@ -136,7 +136,7 @@ impl Pump {
                     handle.report(Input::DnsSet { id, name: call.name, addresses: call.addresses, outcome });
                 }
             })),
-            Effect::Report { report, try_in_order } => self.peers.report(report, try_in_order),
+            Effect::Report { report, try_in_order, others } => self.peers.report(report, try_in_order, others),
             Effect::Changed { index: _, access } => {
                 if let Some(access) = access {
                     match self.keys.learn(&access.authorities) {

@@ -15,7 +15,7 @@ use super::{
     link::LinkTable,
     notice::Notice,
     project::Project,
-    query::{Answer, LaunchRequest, ManagerAddress, Peer, Principal, Report, Request},
+    query::{Answer, LaunchRequest, LogFacts, ManagerAddress, Peer, Principal, Report, Request},
     script::{ScriptCall, ScriptReport},
     task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
@@ -31,6 +31,8 @@ pub struct Clocks {
     /// The cluster's time, if the node leads.
     pub cluster_ms: u64,
     pub disk: DiskFacts,
+    /// Identifies the sending process, as in `Report`.
+    pub boot: u64,
 }
 
 /// What a manager knows about the disk with its part of the log.
@@ -173,6 +175,10 @@ pub enum Input {
     },
     /// A member that knows no leader has answered this node's report with the members' addresses.
     MembersNamed(Vec<ManagerAddress>),
+    /// A member has answered this node's report. It comes before `ReportAnswered`.
+    LogSeen(NodeId, LogFacts),
+    /// A node has refused this node's report with the code `DOUBLED`; `None`: a seed. It comes before `ReportAnswered`.
+    Doubled(Option<NodeId>),
     /// The driver has read the lists of seeds. While this node knows no manager, it also sends its reports to these addresses.
     Seeds(Vec<ManagerAddress>),
     /// The status of this node's certificates: at the start of the process, and after each change.
@@ -302,6 +308,8 @@ pub enum Effect {
     Report {
         report: Report,
         try_in_order: Vec<ManagerAddress>,
+        /// Nodes that may have become managers. Try them last, and only if they prove that they are managers.
+        others: Vec<ManagerAddress>,
     },
     /// The replicated state changed up to `index`: wake its watchers, and use the new access list if there is one.
     Changed {

@@ -1,6 +1,6 @@
 //! Requests to a replica, and its answers.
 
-pub use super::report::Report;
+pub use super::report::{LogFacts, LogPosition, ManagerAddress, Report};
 use super::{
     admin::Admins,
     authority::{Authorities, NextKeys, Stage},
@@ -206,10 +206,13 @@ pub enum Answer {
         authorities: Authorities,
         /// The reported Raft seat, if it has left the group: the node must give it up.
         leave_seat: Option<MemberId>,
+        log: LogFacts,
     },
-    /// A member that knows no leader answers a node's report with this: the newest known address of each member.
+    /// A member that knows no leader answers a node's report with this: the newest known address of each member. Each member
+    /// answers the report of a leader with this, too, but without addresses.
     Leaderless {
         members: Vec<Peer>,
+        log: LogFacts,
     },
     /// What applying those modules would change, and the script's error if there is one.
     Planned {
@@ -268,26 +271,6 @@ pub struct RecoverView {
     pub last_term: u64,
     /// The other managers that this node cannot reach.
     pub missing: Vec<NodeRecord>,
-}
-
-/// The address of a manager, and the id of that node if it is known. Many nodes have a certificate of the cluster, so the node that
-/// answers at the address is trusted only if it has this id.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ManagerAddress {
-    pub node: Option<NodeId>,
-    /// `host:port`.
-    pub address: String,
-}
-
-impl ManagerAddress {
-    pub fn to(node: NodeId, address: String) -> ManagerAddress {
-        ManagerAddress { node: Some(node), address }
-    }
-
-    /// An address without a node id: any node of the cluster that answers there is accepted.
-    pub fn unknown(address: String) -> ManagerAddress {
-        ManagerAddress { node: None, address }
-    }
 }
 
 /// A manager, as other nodes need to know it: its address, and the key that proves its identity.

@@ -1,4 +1,4 @@
-//! What a node tells the leader about itself and its tasks.
+//! What a node tells the leader about itself and its tasks, where it sends this report, and what the answers say about the log.
 
 use super::{
     authority::CertificateStatus,
@@ -7,6 +7,7 @@ use super::{
     task::TaskSeen,
 };
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
+use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Report {
@@ -32,4 +33,58 @@ pub struct Report {
     pub labels: BTreeMap<String, String>,
     /// Addresses of managers at which the node has just tried in vain to send this report. The driver fills this.
     pub unreached: Vec<String>,
+    /// The highest log index that the node has applied or has got orders for; 0: an older build does not send it.
+    pub applied: u64,
+    /// The node leads, and only asks whether the cluster has continued without it.
+    pub leads: bool,
+    /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
+    pub doubled: bool,
+}
+
+/// The code of a report's refusal if another process may run as the same node.
+pub const DOUBLED: &str = "doubled";
+
+/// A log entry. Positions compare as in a Raft election: first by term, then by index.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
+pub struct LogPosition {
+    #[n(0)]
+    pub term: u64,
+    #[n(1)]
+    pub index: u64,
+}
+
+/// What a member says about its log when it answers a report. An older build sends nothing, which gives the default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct LogFacts {
+    /// Each recovery raises it.
+    #[n(0)]
+    pub epoch: u32,
+    #[n(1)]
+    pub term: u64,
+    #[n(2)]
+    pub last: LogPosition,
+    #[n(3)]
+    pub committed: LogPosition,
+    #[n(4)]
+    pub leads: bool,
+}
+
+/// The address of a manager, and the id of that node if it is known. Many nodes have a certificate of the cluster, so the node that
+/// answers at the address is trusted only if it has this id.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ManagerAddress {
+    pub node: Option<NodeId>,
+    /// `host:port`.
+    pub address: String,
+}
+
+impl ManagerAddress {
+    pub fn to(node: NodeId, address: String) -> ManagerAddress {
+        ManagerAddress { node: Some(node), address }
+    }
+
+    /// An address without a node id: any node of the cluster that answers there is accepted.
+    pub fn unknown(address: String) -> ManagerAddress {
+        ManagerAddress { node: None, address }
+    }
 }

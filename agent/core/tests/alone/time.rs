@@ -57,6 +57,9 @@ fn report(world: &mut World, id: u64, memory: u64, wall_ms: u64) {
     let report = Report {
         node: NodeId(id),
         boot: 1,
+        applied: 0,
+        leads: false,
+        doubled: false,
         address: format!("127.0.0.{id}:1"),
         cpus: 1,
         memory,

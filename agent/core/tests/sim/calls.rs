@@ -12,11 +12,12 @@ use crate::{
     world::{Event, World},
 };
 use disco_core::{
-    logic::token,
+    logic::{raft::Supported, token},
     model::{
         ids::{MemberId, NodeId, Ticket},
         io::Input,
         query::{Answer, ManagerAddress, Principal, Report, Request},
+        report::DOUBLED,
         token::ShownToken,
     },
 };
@@ -92,6 +93,8 @@ pub struct Reporting {
     life: u64,
     report: Report,
     left: Vec<ManagerAddress>,
+    /// The nodes that must prove that they are managers.
+    others: Vec<ManagerAddress>,
     /// The managers that were asked. The last one has not answered yet.
     asked: Vec<ManagerAddress>,
     /// The leader, if a known manager named it instead of answering the report.
@@ -171,16 +174,25 @@ impl World {
     }
 
     pub fn call_arrives(&mut self, host: usize, call: u64, from: Endpoint, principal: Principal, body: Rc<Body>, forwarded: bool) {
+        if let (Endpoint::Host(from), Body::Ask(Request::Report(report))) = (from, &*body)
+            && !self.report_arrives(from, host, report)
+        {
+            return;
+        }
         let ticket = Ticket(self.id());
         let sender = match from {
             Endpoint::Host(host) => Some(self.machines[host].identity.node),
             Endpoint::Outside => None,
         };
         let Some(running) = self.machines[host].running() else { return };
+        if matches!(&*body, Body::Ask(Request::Report(report)) if running.removed.contains(&report.node)) {
+            let answer = Answer::Refused { code: "removed", why: "the node was removed".into() };
+            return self.send_back(host, &Asked { call, from, principal, body, forwarded }, answer);
+        }
         // Check rights like the API's authorizer: refuse unknown nodes, and let only managers assign seats.
         let admitted = match &*body {
             Body::Enlist { from, .. } | Body::Discharge { from, .. } => running.knows_as_manager(*from),
-            Body::Ask(Request::Report(report)) => running.knows(report.node) || running.removed.contains(&report.node),
+            Body::Ask(Request::Report(report)) => running.knows(report.node),
             Body::Ask(Request::Join { .. }) => true,
             Body::Ask(_) => sender.is_none_or(|sender| running.knows_as_manager(sender)),
         };
@@ -283,16 +295,26 @@ impl World {
 
     // ---- reports
 
-    pub fn report(&mut self, host: usize, mut report: Report, try_in_order: Vec<ManagerAddress>) {
+    pub fn report(&mut self, host: usize, mut report: Report, try_in_order: Vec<ManagerAddress>, mut others: Vec<ManagerAddress>) {
         if self.mutant == Some(Mutant::FirstAddressReported) {
             report.address = self.machines[host].address.clone();
         }
         let life = self.machines[host].life;
-        let mut left: Vec<ManagerAddress> = try_in_order.into_iter().rev().collect();
-        if self.machines[host].instance.is_none() || self.network.has_moved {
+        if self.mutant == Some(Mutant::OneProcessNumber) {
+            report.boot = 0;
+        }
+        let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == Supported::NONE);
+        if self.mutant == Some(if report.leads { Mutant::LeaderDoesNotAsk } else { Mutant::StartsWithoutAsking })
+            && (report.leads || is_starting)
+        {
+            return;
+        }
+        others.retain(|other| !try_in_order.contains(other));
+        let mut left: Vec<ManagerAddress> = try_in_order.into_iter().chain(others.clone()).rev().collect();
+        if !report.leads && (self.machines[host].instance.is_none() || self.network.has_moved) {
             left.splice(0..0, self.managers_in_dns().into_iter().rev());
         }
-        self.report_goes_on(Reporting { host, life, report, left, asked: Vec::new(), directed: None });
+        self.report_goes_on(Reporting { host, life, report, left, others, asked: Vec::new(), directed: None });
     }
 
     fn report_goes_on(&mut self, mut reporting: Reporting) {
@@ -304,21 +326,26 @@ impl World {
         let node = self.machines[reporting.host].identity.node;
         // TLS checks the id of the node that answers. So a different node that now has this address gets no report.
         let to = self.host_at(&way.address).filter(|to| way.node.is_none_or(|expected| self.machines[*to].identity.node == expected));
+        let to = to.filter(|to| !reporting.others.contains(&way) || self.machines[*to].disk.keyring.is_some());
         let body = Rc::new(Body::Ask(Request::Report(reporting.report.clone())));
         reporting.asked.push(way);
         self.call(Caller::Report(Box::new(reporting)), to, Principal::Node(node), body, 1_500);
     }
 
     fn report_hears(&mut self, mut reporting: Reporting, answer: Option<Answer>) {
-        let is_known = reporting.asked.last().is_some_and(|way| way.node.is_some());
+        let asked = reporting.asked.last().and_then(|way| way.node);
+        let (is_known, host, life) = (asked.is_some(), reporting.host, Some(reporting.life));
+        if let (Some(node), Some(Answer::Reported { log, .. } | Answer::Leaderless { log, .. })) = (asked, &answer) {
+            let log = if self.mutant == Some(Mutant::LogsNotCompared) { Default::default() } else { *log };
+            self.at(self.now, Event::Tell { host, life, input: Input::LogSeen(node, log) });
+        }
         match answer {
             Some(Answer::Reported { leader, leader_address, managers, .. }) if !is_known => {
                 reporting.left.extend(managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)));
                 reporting.left.push(ManagerAddress::to(leader, leader_address));
                 self.report_goes_on(reporting);
             }
-            Some(Answer::Reported { leader, leader_address, managers, removed, mut orders, authorities, leave_seat }) => {
-                let host = reporting.host;
+            Some(Answer::Reported { leader, leader_address, managers, removed, mut orders, authorities, leave_seat, .. }) => {
                 if self.mutant == Some(Mutant::OrdersOutOfDate) {
                     self.mix_up(host, &mut orders);
                 }
@@ -331,15 +358,19 @@ impl World {
                 let input = Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat };
                 self.report_ends(reporting, Some(input));
             }
-            Some(Answer::Leaderless { members }) => {
+            Some(Answer::Leaderless { members, .. }) => {
                 let members: Vec<ManagerAddress> = members.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).collect();
                 let own = self.machines[reporting.host].identity.node;
                 reporting.left.extend(members.iter().filter(|member| member.node != Some(own)).cloned());
-                let (host, life) = (reporting.host, Some(reporting.life));
                 self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members) });
                 self.report_goes_on(reporting);
             }
             Some(Answer::Refused { code: "removed", .. }) if is_known => self.report_ends(reporting, Some(Input::Removed)),
+            Some(Answer::Refused { code: DOUBLED, .. }) => {
+                reporting.report.doubled = true;
+                self.at(self.now, Event::Tell { host, life, input: Input::Doubled(asked) });
+                self.report_goes_on(reporting);
+            }
             Some(Answer::AskLeader { leader, address }) => {
                 reporting.left.push(ManagerAddress::to(leader, address.clone()));
                 if is_known {
@@ -348,8 +379,7 @@ impl World {
                 self.report_goes_on(reporting);
             }
             answer => {
-                if let (None, Some(node)) = (answer, reporting.asked.last().and_then(|way| way.node)) {
-                    let (host, life) = (reporting.host, Some(reporting.life));
+                if let (None, Some(node)) = (answer, asked) {
                     self.at(self.now, Event::Tell { host, life, input: Input::Unreachable { node } });
                 }
                 self.report_goes_on(reporting)
@@ -366,7 +396,7 @@ impl World {
     }
 
     /// The managers to which the DNS name in each machine's disco.toml leads.
-    fn managers_in_dns(&self) -> Vec<ManagerAddress> {
+    pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
         managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()
     }

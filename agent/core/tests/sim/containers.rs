@@ -377,7 +377,7 @@ impl World {
         }
         let mut todo = Vec::new();
         let is_cut_off = |node: &NodeRecord| node.state == NodeState::Lost && node.since_ms + CUT_OFF_AFTER_MS < state.stamp_ms;
-        for machine in &self.machines {
+        for (_, machine) in self.machines.iter().enumerate().filter(|(host, _)| !self.is_copy(*host)) {
             let node = machine.identity.node;
             let is_gone = machine.gone || (state.epoch > 0 && state.nodes.get(&node).is_some_and(is_cut_off));
             if !is_gone {

@@ -27,6 +27,7 @@ const STATE_EVERY: u64 = 16;
 impl World {
     pub fn input(&mut self, host: usize, input: Input) {
         let world = self.now;
+        self.sees_input(host, &input);
         let Some(running) = self.machines[host].running() else { return };
         let now = running.clock.read(world);
         running.replica.handle(input, now);
@@ -35,6 +36,7 @@ impl World {
 
     /// Carries out the replica's effects. Sometimes the process dies between two of them.
     pub fn drain(&mut self, host: usize) {
+        self.end_if_unanswered(host);
         let midway = self.options.crash_midway;
         let life = self.machines[host].life;
         while let Some(effect) = self.machines[host].running().and_then(|running| running.replica.poll_effect()) {
@@ -49,7 +51,9 @@ impl World {
         if self.machines[host].running().is_none() {
             return;
         }
-        self.watch(host);
+        if !self.old_disks.outcasts.contains(&host) {
+            self.watch(host);
+        }
         let world = self.now;
         let Some(running) = self.machines[host].running() else { return };
         let due = running.clock.world_at(running.replica.poll_deadline()).max(world + 1);
@@ -61,6 +65,16 @@ impl World {
 
     fn carry_out(&mut self, host: usize, life: u64, effect: Effect) {
         match effect {
+            Effect::Provide { .. }
+            | Effect::Certify { .. }
+            | Effect::Notify { .. }
+            | Effect::Script { .. }
+            | Effect::Task(_)
+            | Effect::Assignment(_)
+            | Effect::Links(_)
+            | Effect::CopyVolume(_)
+            | Effect::DeleteVolume { .. }
+                if self.old_disks.outcasts.contains(&host) => {}
             Effect::Persist { number, batch } => {
                 self.check_batch(host, &batch);
                 if let (Some(snapshot), Some(running)) = (&batch.snapshot, self.machines[host].running())
@@ -116,11 +130,11 @@ impl World {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));
                 self.later(self.options.cloud_ms, Event::Cloud { host, life, id, call });
             }
-            Effect::Report { report, try_in_order } => {
+            Effect::Report { report, try_in_order, others } => {
                 if !try_in_order.is_empty() {
                     self.machines[host].identity.seeds = try_in_order.clone();
                 }
-                self.report(host, report, try_in_order);
+                self.report(host, report, try_in_order, others);
             }
             Effect::Changed { access, .. } => {
                 if let (Some(access), Some(running)) = (access, self.machines[host].running()) {
@@ -467,7 +481,7 @@ impl World {
     /// The machine whose node considers itself the leader. If there are two, the one with the higher term.
     pub fn leader(&self) -> Option<usize> {
         let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(Consensus::term);
-        let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host));
+        let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));
         hosts.filter_map(|host| Some((term(host)?, host))).max().map(|(_, host)| host)
     }
 }

@@ -6,7 +6,7 @@
 use crate::{
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
-    loss, promotion, reach, schedules,
+    loss, promotion, reach, returns, schedules,
     services::Placement,
     world::{Event, World},
 };
@@ -34,6 +34,8 @@ enum Ending {
     MajorityLost,
     Scheduled,
     Hidden,
+    OldDisks,
+    DoubledDisk,
     Nothing,
 }
 
@@ -50,6 +52,12 @@ impl Ending {
         }
         if world.options.ending_is_hidden {
             return Ending::Hidden;
+        }
+        if world.options.ending_is_old {
+            return Ending::OldDisks;
+        }
+        if world.options.ending_is_doubled {
+            return Ending::DoubledDisk;
         }
         match world.rng.below(8) {
             0 if calm => Ending::AgentAway,
@@ -74,7 +82,12 @@ pub fn play_in(world: &mut World) {
         Ending::MajorityLost => loss::play_in(world),
         Ending::Scheduled => schedules::play_in(world),
         Ending::Hidden => reach::play_in(world),
+        Ending::OldDisks => returns::disks_go_back(world),
+        Ending::DoubledDisk => returns::a_disk_is_doubled(world),
         Ending::Nothing => {}
+    }
+    if world.options.members_return {
+        returns::removed_members_return(world);
     }
 }
 

@@ -21,6 +21,10 @@ pub enum Fault {
     Hang,
     ClockJump,
     DiskFull,
+    /// A machine gets an old copy of its disk.
+    OldDisk,
+    /// A second machine starts with a copy of a machine's disk.
+    DoubledDisk,
     /// The process on an instance ends, and only the leader starts it again.
     Die,
     /// An instance is lost, with its disk.
@@ -69,6 +73,8 @@ impl World {
         self.schedule(Fault::Registry);
         self.schedule(Fault::Hide);
         self.schedule(Fault::Move);
+        self.schedule(Fault::OldDisk);
+        self.schedule(Fault::DoubledDisk);
     }
 
     fn mean_gap(&self, fault: Fault) -> u64 {
@@ -76,6 +82,8 @@ impl World {
             Fault::Partition => self.options.partition_every_ms,
             Fault::Hide => self.options.hide_every_ms,
             Fault::Move => self.options.move_every_ms,
+            Fault::OldDisk => self.options.old_disk_every_ms,
+            Fault::DoubledDisk => self.options.double_every_ms,
             Fault::Crash => self.options.crash_every_ms,
             Fault::Pause => self.options.pause_every_ms,
             Fault::Hang => self.options.hang_every_ms,
@@ -125,6 +133,8 @@ impl World {
                 self.later(self.options.hide_ms, Event::Fault(Fault::Heal));
             }
             (Fault::Move, Some(victim)) => self.change_addresses(victim),
+            (Fault::OldDisk, Some(victim)) => self.go_back_in_time(victim),
+            (Fault::DoubledDisk, Some(victim)) => self.double_disk(victim),
             (Fault::Crash, Some(victim)) => self.crash_some(victim, &up),
             (Fault::Pause, Some(victim)) => {
                 self.counts.add(Count::Pauses);
@@ -213,11 +223,13 @@ impl World {
         self.later(self.options.down_ms, Event::Fault(Fault::Restart(host)));
     }
 
-    /// Removes an instance and its disk, but only if a majority of the voters' disks remains.
-    fn vanish(&mut self) {
-        let Some((since, voters, joint)) = self.checkers.newest_voters() else { return };
+    /// Whether a majority of the voters' disks remains after the loss of any one disk.
+    pub fn can_lose_a_disk(&self) -> bool {
+        let Some((since, voters, joint)) = self.checkers.newest_voters() else { return false };
         let seated = |member: &MemberId| {
-            let at = |host: &usize| self.machines[*host].disk.durable.member == Some(*member) && !self.machines[*host].gone;
+            let at = |host: &usize| {
+                self.machines[*host].disk.durable.member == Some(*member) && !self.machines[*host].gone && !self.is_copy(*host)
+            };
             (0..self.machines.len()).any(|host| at(&host))
         };
         // A member may not have applied the end of a joint configuration yet. Such a member still needs the old voters.
@@ -229,7 +241,12 @@ impl World {
         // While no node leads, the logs may contain a membership change that is not applied yet and leaves one of these members as the
         // only voter.
         let changing = self.leader().and_then(|leader| self.consensus(leader)).is_none_or(|group| group.membership().pending);
-        if voters.len() < 3 || joint || changing || !voters.iter().all(|member| seated(member) && settled(member)) {
+        voters.len() >= 3 && !joint && !changing && voters.iter().all(|member| seated(member) && settled(member))
+    }
+
+    /// Removes an instance and its disk, but only if a majority of the voters' disks remains.
+    fn vanish(&mut self) {
+        if !self.can_lose_a_disk() || self.has_old_disk() {
             return;
         }
         let candidates: Vec<usize> = self.hosts().into_iter().filter(|host| self.machines[*host].instance.is_some()).collect();
@@ -253,6 +270,7 @@ impl World {
     /// Ends all faults. The leader then starts the machines that can be started; if no node leads, a person does so (`start_all`).
     pub fn heal(&mut self) {
         self.options.heal();
+        self.end_copy();
         self.network.heal();
         self.cloud.heal();
         self.options.capacity = 0;

@@ -140,6 +140,14 @@ mutants! {
     },
     // A node always reports the address that it had first.
     FirstAddressReported "first-address-reported" |o| { group(o); calm(o); o.move_every_ms = 2_000 },
+    // The answers to reports do not say where the log ends.
+    LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
+    // All processes of a node have the same number.
+    OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
+    // A member that starts sends no report before it votes.
+    StartsWithoutAsking "starts-without-asking" |o| { loss(o); calm(o); o.members_return = true },
+    // A leader sends no reports to lost nodes.
+    LeaderDoesNotAsk "leader-does-not-ask" |o| { loss(o); calm(o); o.members_return = true },
     // The driver reports every node as reachable.
     NeverUnreachable "never-unreachable" |o| { group(o); calm(o); o.ending_is_hidden = true },
     // The provider reports a machine as running although its process hangs.

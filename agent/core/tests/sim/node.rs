@@ -89,6 +89,7 @@ pub struct Machine {
 }
 
 /// The data that a node keeps in small files in its data directory, outside of the store.
+#[derive(Clone)]
 pub struct Identity {
     pub node: NodeId,
     pub key: Vec<u8>,
@@ -119,6 +120,8 @@ pub enum Process {
 pub struct Running {
     pub replica: Replica,
     pub clock: Clock,
+    /// The number that identifies this process.
+    pub boot: u64,
     pub wake_at: u64,
     /// The applied log index when the checkers last looked.
     pub watched_applied: u64,
@@ -333,6 +336,7 @@ impl Machine {
         self.process = Some(Process::Running(Box::new(Running {
             replica,
             clock,
+            boot,
             wake_at: u64::MAX,
             watched_applied: 0,
             tickets: BTreeMap::new(),

@@ -3,7 +3,7 @@
 //! If every history had all faults, most histories would reach similar states. Without some of the faults, the other faults lead to new
 //! states.
 
-use crate::rng::Rng;
+use crate::{rng::Rng, world::Origin};
 
 /// Probabilities are in per mille. `*_every_ms` is the mean time between two events (0: never). Pairs in `*_ms` are a minimum and
 /// a maximum.
@@ -48,6 +48,9 @@ pub struct Options {
 
     pub disk_ms: (u64, u64),
     pub disk_error: u64,
+    /// How often a machine gets an old copy of its disk, and how often a second machine starts with a copy.
+    pub old_disk_every_ms: u64,
+    pub double_every_ms: u64,
     pub disk_full_every_ms: u64,
     pub disk_full_ms: (u64, u64),
     pub crash_every_ms: u64,
@@ -92,6 +95,11 @@ pub struct Options {
     pub ending_is_loss: bool,
     /// Whether the history ends with a machine that cannot be called.
     pub ending_is_hidden: bool,
+    /// Whether the history ends with old disks in most members, or with a doubled disk.
+    pub ending_is_old: bool,
+    pub ending_is_doubled: bool,
+    /// Whether removed members start again after the ending.
+    pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
     pub ending_is_schedule: bool,
     /// Whether there is a script, and services.
@@ -124,6 +132,43 @@ pub struct Options {
 }
 
 impl Options {
+    /// All options of a history.
+    pub fn of(origin: Origin, rng: &mut Rng) -> Options {
+        let mut options = Options::draw(rng);
+        // Each group of options has its own random numbers, so that a new group does not change the other options of old seeds.
+        options.draw_services(&mut Rng::new(!origin.seed));
+        options.draw_the_rest(&mut Rng::new(origin.seed.rotate_left(32) ^ !origin.seed));
+        options.draw_projects(&mut Rng::new(origin.seed.rotate_left(16) ^ !origin.seed));
+        options.draw_machines(&mut Rng::new(origin.seed.rotate_left(48) ^ !origin.seed));
+        options.draw_builds(&mut Rng::new(origin.seed.rotate_left(8) ^ !origin.seed));
+        options.draw_containers(&mut Rng::new(origin.seed.rotate_left(40) ^ !origin.seed));
+        options.draw_health(&mut Rng::new(origin.seed.rotate_left(56) ^ !origin.seed));
+        options.draw_links(&mut Rng::new(origin.seed.rotate_left(12) ^ !origin.seed));
+        // The cluster refuses a second project until an upgrade is finished, and the project's folder would have to apply again.
+        options.projects &= !options.older_build;
+        options.draw_secrets(&mut Rng::new(origin.seed.rotate_left(24) ^ !origin.seed));
+        options.draw_public(&mut Rng::new(origin.seed.rotate_left(28) ^ !origin.seed));
+        options.draw_schedules(&mut Rng::new(origin.seed.rotate_left(20) ^ !origin.seed));
+        options.draw_reach(&mut Rng::new(origin.seed.rotate_left(4) ^ !origin.seed));
+        options.draw_notices(&mut Rng::new(origin.seed.rotate_left(36) ^ !origin.seed), origin.mix.is_some());
+        if let Some(mutant) = origin.mix {
+            mutant.mix(&mut options);
+        } else {
+            options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
+        }
+        // The cluster refuses services with secrets until an upgrade is finished.
+        options.secrets &= options.services && !options.older_build;
+        // The same is true for services with a schedule.
+        options.ending_is_schedule &= options.services && !options.older_build;
+        // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
+        options.containers &= !options.older_build;
+        options.health &= !options.older_build;
+        // The same is true for public names. Clocks that are wrong by months would let certificates expire at any time.
+        options.public &= options.services && !options.older_build && options.leap == 0;
+        options.links &= !options.older_build;
+        options
+    }
+
     pub fn draw(rng: &mut Rng) -> Options {
         Options {
             safety_ms: rng.between(12_000, 30_000),
@@ -193,6 +238,11 @@ impl Options {
             snapshot_failed: sometimes(rng, 400, 50, 500),
             ending_is_loss: false,
             ending_is_hidden: false,
+            ending_is_old: false,
+            ending_is_doubled: false,
+            members_return: false,
+            old_disk_every_ms: 0,
+            double_every_ms: 0,
             ending_is_schedule: false,
             services: false,
             projects: false,
@@ -306,6 +356,19 @@ impl Options {
         self.notices_fail = sometimes(rng, 500, 100, 500);
     }
 
+    pub fn draw_disks(&mut self, rng: &mut Rng) {
+        self.old_disk_every_ms = sometimes(rng, 250, 300, 2_000);
+        if self.old_disk_every_ms > 0 {
+            // An old disk needs three voters, and a CA that has not changed.
+            (self.nodes_max, self.managers, self.rotate_every_ms) = (self.nodes_max.max(3), self.managers.max(3), 0);
+            self.safety_ms = self.safety_ms.max(12_000);
+        }
+        self.double_every_ms = sometimes(rng, 200, 2_000, 8_000);
+        self.ending_is_old = rng.chance(60);
+        self.ending_is_doubled = rng.chance(50);
+        self.members_return = rng.chance(600);
+    }
+
     pub fn draw_links(&mut self, rng: &mut Rng) {
         self.links = self.services && rng.chance(500);
     }
@@ -340,6 +403,8 @@ impl Options {
             &mut self.hide_every_ms,
             &mut self.move_every_ms,
             &mut self.disk_error,
+            &mut self.old_disk_every_ms,
+            &mut self.double_every_ms,
             &mut self.disk_full_every_ms,
             &mut self.crash_every_ms,
             &mut self.crash_midway,

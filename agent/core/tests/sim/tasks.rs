@@ -84,7 +84,7 @@ pub enum TaskStep {
 impl World {
     /// Reports the tasks on the machine's disk to the daemon, which has just started.
     pub fn find_tasks(&mut self, host: usize) {
-        if !self.options.services {
+        if !self.options.services || self.old_disks.outcasts.contains(&host) {
             return;
         }
         let life = Some(self.machines[host].life);

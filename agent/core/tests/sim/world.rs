@@ -15,6 +15,7 @@ use crate::{
     mutants::Mutant,
     network::{Endpoint, Network},
     node::{Body, Identity, Machine, Process},
+    old_disks::OldDisks,
     options::Options,
     rng::Rng,
     tasks::{Runtime, TaskStep},
@@ -47,6 +48,7 @@ pub struct World {
     pub machines: Vec<Machine>,
     pub network: Network,
     pub cloud: Cloud,
+    pub old_disks: OldDisks,
     pub authority: Authority,
     pub checkers: Checkers,
     pub times: Times,
@@ -156,36 +158,7 @@ pub enum Event {
 impl World {
     pub fn new(origin: Origin, lines: Lines) -> World {
         let mut rng = Rng::new(origin.seed);
-        let mut options = Options::draw(&mut rng);
-        // Each group of options has its own random numbers, so that a new group does not change the other options of old seeds.
-        options.draw_services(&mut Rng::new(!origin.seed));
-        options.draw_the_rest(&mut Rng::new(origin.seed.rotate_left(32) ^ !origin.seed));
-        options.draw_projects(&mut Rng::new(origin.seed.rotate_left(16) ^ !origin.seed));
-        options.draw_machines(&mut Rng::new(origin.seed.rotate_left(48) ^ !origin.seed));
-        options.draw_builds(&mut Rng::new(origin.seed.rotate_left(8) ^ !origin.seed));
-        options.draw_containers(&mut Rng::new(origin.seed.rotate_left(40) ^ !origin.seed));
-        options.draw_health(&mut Rng::new(origin.seed.rotate_left(56) ^ !origin.seed));
-        options.draw_links(&mut Rng::new(origin.seed.rotate_left(12) ^ !origin.seed));
-        // The cluster refuses a second project until an upgrade is finished, and the project's folder would have to apply again.
-        options.projects &= !options.older_build;
-        options.draw_secrets(&mut Rng::new(origin.seed.rotate_left(24) ^ !origin.seed));
-        options.draw_public(&mut Rng::new(origin.seed.rotate_left(28) ^ !origin.seed));
-        options.draw_schedules(&mut Rng::new(origin.seed.rotate_left(20) ^ !origin.seed));
-        options.draw_reach(&mut Rng::new(origin.seed.rotate_left(4) ^ !origin.seed));
-        options.draw_notices(&mut Rng::new(origin.seed.rotate_left(36) ^ !origin.seed), origin.mix.is_some());
-        if let Some(mutant) = origin.mix {
-            mutant.mix(&mut options);
-        }
-        // The cluster refuses services with secrets until an upgrade is finished.
-        options.secrets &= options.services && !options.older_build;
-        // The same is true for services with a schedule.
-        options.ending_is_schedule &= options.services && !options.older_build;
-        // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
-        options.containers &= !options.older_build;
-        options.health &= !options.older_build;
-        // The same is true for public names. Clocks that are wrong by months would let certificates expire at any time.
-        options.public &= options.services && !options.older_build && options.leap == 0;
-        options.links &= !options.older_build;
+        let options = Options::of(origin, &mut rng);
         World::with(options, rng, lines, origin.mutant)
     }
 
@@ -201,6 +174,7 @@ impl World {
             machines: Vec::new(),
             network: Network::default(),
             cloud: Cloud::default(),
+            old_disks: OldDisks::default(),
             authority: Authority::new(seed),
             checkers: Checkers::default(),
             times: Times::default(),

@@ -45,7 +45,7 @@ impl Peer for PeerService {
             }
             let to = member(batch.to_member)?;
             let disk = DiskFacts { slowest_ms: batch.disk_slowest_ms, free: batch.disk_free };
-            let clocks = Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk };
+            let clocks = Clocks { wall_ms: batch.wall_ms, cluster_ms: batch.cluster_ms, disk, boot: batch.boot };
             self.send_peer_message(Input::Raft { from, to, messages: batch.messages, clocks }).await?;
         }
         Ok(Response::new(Done {}))
@@ -87,13 +87,13 @@ impl Peer for PeerService {
         };
         let report = from_proto::report(request.into_inner(), from)?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
-            Answer::Reported { leader, leader_address, managers, removed, orders, authorities, leave_seat } => {
+            Answer::Reported { leader, leader_address, managers, removed, orders, authorities, leave_seat, log } => {
                 let reply = to_proto::report_reply(leader, leader_address, managers, removed, &orders, &authorities, leave_seat);
-                Ok(Response::new(reply))
+                Ok(Response::new(v1::ReportReply { log: codec::encode(&log), ..reply }))
             }
             // A node with an earlier release treats this answer like a failed report.
-            Answer::Leaderless { members } => {
-                Ok(Response::new(v1::ReportReply { managers: to_proto::peers(members), ..Default::default() }))
+            Answer::Leaderless { members, log } => {
+                Ok(Response::new(v1::ReportReply { managers: to_proto::peers(members), log: codec::encode(&log), ..Default::default() }))
             }
             Answer::AskLeader { leader, address } => Ok(ask_leader(leader, address)),
             other => Err(refusal::into_status(other)),

@@ -140,10 +140,10 @@ impl Peers {
     }
 
     /// Sends this node's regular report to the first manager that answers. Reports the result as `ReportAnswered` or `Removed`.
-    pub fn report(&self, report: Report, try_in_order: Vec<ManagerAddress>) {
+    pub fn report(&self, report: Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) {
         let peers = self.clone();
         self.spawn(async move {
-            let outcome = report::send(&peers, &report, try_in_order).await;
+            let outcome = report::send(&peers, &report, try_in_order, others).await;
             peers.0.replica.report(outcome);
         });
     }

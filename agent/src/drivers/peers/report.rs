@@ -11,6 +11,7 @@ use crate::{
         ids::NodeId,
         io::Input,
         query::{ManagerAddress, Report},
+        report::DOUBLED,
         task::Orders,
     },
 };
@@ -33,11 +34,11 @@ const DETOUR_FOR: Duration = Duration::from_secs(10);
 
 /// Asks the nodes in order until a manager answers. A node that only knows the leader redirects us there; we keep that
 /// answer in case no manager answers. If we asked an address without knowing its node, we use only the managers that the
-/// answer names, and ask them by node id.
-pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>) -> Input {
+/// answer names, and ask them by node id. `others` are asked last, and must prove that they are managers.
+pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
-    let mut left: Vec<ManagerAddress> = try_in_order.into_iter().rev().collect();
+    let mut left: Vec<ManagerAddress> = try_in_order.into_iter().chain(others).rev().collect();
     let mut asked: Vec<ManagerAddress> = Vec::new();
     let mut best = none_of(None);
     let mut strangers: Vec<String> = Vec::new();
@@ -81,6 +82,11 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                 return answer;
             }
             Err(status) if code_of(&status) == "removed" && way.node.is_some() => return Input::Removed,
+            Err(status) if code_of(&status) == DOUBLED => {
+                // Go on, so that the leader hears of this process and can name it in the status.
+                report.doubled = true;
+                peers.0.replica.report(Input::Doubled(way.node));
+            }
             Err(status) => {
                 log::debug!("report to {}: {}", way.address, status.message());
                 // Report the peer as unreachable. A node that only receives Raft messages would otherwise not notice this.
@@ -130,6 +136,9 @@ impl Peers {
 async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Status> {
     let mut client = peers.channel_to(visit).peer_client();
     let reply = client.report(to_proto::report(report)).await?.into_inner();
+    if let Some(node) = visit.way.node {
+        peers.0.replica.report(Input::LogSeen(node, from_proto::records("log", &reply.log)?));
+    }
     answered(reply)
 }
 

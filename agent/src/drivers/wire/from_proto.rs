@@ -134,6 +134,9 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         name: request.name,
         labels: request.labels.into_iter().collect(),
         unreached: request.unreached,
+        applied: request.applied,
+        leads: request.leads,
+        doubled: request.doubled,
     })
 }
 

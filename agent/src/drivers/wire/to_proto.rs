@@ -84,6 +84,7 @@ pub fn report_reply(
     leave_seat: Option<MemberId>,
 ) -> v1::ReportReply {
     v1::ReportReply {
+        log: Vec::new(),
         leader: leader.to_string(),
         leader_address: address,
         managers: peers(managers),
@@ -103,7 +104,9 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         memory: report.memory,
         commands_known: report.commands_known,
         member: report.member.map_or(0, |member| member.0),
-        applied: 0,
+        applied: report.applied,
+        leads: report.leads,
+        doubled: report.doubled,
         tasks: codec::encode(&report.tasks),
         round_trip_ms: report.round_trip_ms,
         believes: report.certificate_status.newest_trusted_ca,

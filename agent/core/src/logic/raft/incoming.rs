@@ -63,10 +63,6 @@ impl Consensus {
                     }
                 }
             }
-            // raft-rs panics on a commit past the log; an honest leader never sends one.
-            MessageType::MsgHeartbeat if message.commit > log.last_index() => {
-                return Err(format!("commit {} is past the log's end {}", message.commit, log.last_index()));
-            }
             MessageType::MsgAppendResponse if !message.reject && message.index > log.last_index() => {
                 return Err(format!("acknowledges entry {} that was never sent", message.index));
             }
@@ -85,9 +81,12 @@ impl Consensus {
         Ok(message)
     }
 
-    fn step_checked(&mut self, message: Message) {
+    fn step_checked(&mut self, mut message: Message) {
         // This message tells the member to start an election, which it must not do now (see `tick`).
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
+            return;
+        }
+        if !self.screen(&mut message) {
             return;
         }
         // An error means that raft-rs ignored the message (unknown peer, dropped) and changed nothing.

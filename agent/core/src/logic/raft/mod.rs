@@ -9,9 +9,11 @@ mod codec;
 mod incoming;
 mod log;
 mod membership;
+mod promises;
 mod status;
 
 pub use membership::{Change, Membership};
+pub use promises::Supported;
 
 use crate::model::{
     ids::MemberId,
@@ -115,6 +117,9 @@ pub struct Consensus {
     reconfigured_at: u64,
     /// Number of the batch that stores the commit of this change; `None` once that batch is durable.
     reconfigured_in: Option<u64>,
+    supported: Supported,
+    /// See `take_forgetful`.
+    forgetful: Option<MemberId>,
 }
 
 /// The batch that starts a new group of one: a snapshot at `index` whose only member is this voter.
@@ -185,6 +190,8 @@ impl Consensus {
             unsaved_commit: false,
             reconfigured_at,
             reconfigured_in: None,
+            supported: Supported::NONE,
+            forgetful: None,
         };
         consensus.draw_timeout();
         Ok(consensus)
@@ -193,7 +200,7 @@ impl Consensus {
     pub fn tick(&mut self) {
         // While a snapshot is not durable yet, raft-rs counts entries that no longer exist as unapplied. It would panic if it started an
         // election. A node that does not have its state yet must not lead anyway.
-        if self.is_installing() {
+        if self.is_installing() || self.must_not_elect_itself() {
             return;
         }
         self.node.tick();
@@ -218,9 +225,9 @@ impl Consensus {
     }
 
     /// Starts an election at once if this member is the only voter, because it does not have to wait for others.
-    pub fn campaign_if_alone(&mut self) {
+    fn campaign_if_alone(&mut self) {
         let alone = self.membership().voters == [self.member];
-        if alone && self.node.raft.state != StateRole::Leader {
+        if alone && self.leader().is_none() && self.may_lead() && !self.is_installing() {
             let _ = self.node.campaign();
             self.draw_timeout();
         }
@@ -448,7 +455,7 @@ impl Consensus {
 
     fn outgoing(&self, messages: Vec<Message>) -> Vec<Outgoing> {
         let mut out = Vec::with_capacity(messages.len());
-        for mut message in messages {
+        for mut message in messages.into_iter().filter(|message| self.may_send(message)) {
             let to = MemberId(message.to);
             if message.get_msg_type() == MessageType::MsgSnapshot {
                 // A newer snapshot may exist since raft-rs wrote the message: the message must describe the data that is sent with it.

@@ -25,6 +25,8 @@ use std::collections::BTreeMap;
 
 /// A member that has received no message from a leader for this long sends reports like a worker.
 const LEADER_SILENT_MS: u64 = 2_500;
+/// How often a leader sends a report to lost nodes (`returning.rs`).
+const LEADER_ASKS_EVERY_MS: u64 = 3_000;
 /// Stop waiting for the answer to a report after this long.
 const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 
@@ -133,6 +135,7 @@ impl Replica {
         authorities: Authorities,
     ) {
         let asked_at = self.contact.asked_at.take();
+        self.returning.report_ended(leader.is_some());
         if leader.is_some() {
             if let Some(asked_at) = asked_at {
                 let took = u32::try_from(self.now.mono - asked_at).unwrap_or(u32::MAX);
@@ -178,6 +181,10 @@ impl Replica {
         match &self.consensus {
             _ if self.seat_change.is_some() => false,
             None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
+            Some(_) if self.leading.is_some() => self.possible_managers().next().is_some(),
+            // The state names all known nodes only after the stored log is applied.
+            Some(consensus) if self.returning.is_asking() => self.applied >= consensus.commit_index(),
+            Some(_) if self.is_behind() => true,
             Some(consensus) => {
                 let alone = self.state.nodes.len() == 1;
                 // A new member without a state gets messages from the leader, but may not know the address for its answers.
@@ -224,7 +231,7 @@ impl Replica {
             return;
         }
         self.contact.asked_at = Some(self.now.mono);
-        self.contact.next_report = self.now.mono + REPORT_INTERVAL_MS;
+        self.contact.next_report = self.now.mono + if self.leading.is_some() { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
         let report = Report {
             node: self.config.node,
             boot: self.config.boot,
@@ -241,17 +248,24 @@ impl Replica {
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),
             unreached: Vec::new(),
+            applied: self.newest_index(),
+            leads: self.leading.is_some(),
+            doubled: false,
         };
-        self.effects.push_back(Effect::Report { report, try_in_order: self.report_addresses() });
+        let try_in_order = if report.leads { Vec::new() } else { self.report_addresses() };
+        self.effects.push_back(Effect::Report { report, try_in_order, others: self.possible_managers().collect() });
     }
 
-    fn report_addresses(&self) -> Vec<ManagerAddress> {
+    pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
+        // If this node is a copy, the original answers at the recorded address. The other members must learn that before a new address.
+        let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
+        let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
         let managers = self.contact.managers.iter().map(|p| ManagerAddress::to(p.node, p.address.clone()));
         let members = self.state.nodes.values().filter(|n| n.member.is_some()).map(|n| ManagerAddress::to(n.id, self.newest_address(n)));
         let is_removed = |node: &NodeId| self.contact.removed.contains(node) || self.state.removed.contains(node);
         let mut addresses: Vec<ManagerAddress> = Vec::new();
-        for manager in leader.chain(managers).chain(members).chain(self.config.seeds.iter().cloned()) {
+        for manager in original.into_iter().chain(leader).chain(managers).chain(members).chain(self.config.seeds.iter().cloned()) {
             if manager.address != self.config.address && !addresses.contains(&manager) && !manager.node.as_ref().is_some_and(is_removed) {
                 addresses.push(manager);
             }

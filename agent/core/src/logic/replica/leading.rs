@@ -3,7 +3,7 @@
 //! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader
 //! makes no plan before that.
 
-use super::{Replica, propose::Refusal, reports::Allowances};
+use super::{Replica, old_data::OldData, propose::Refusal, reports::Allowances};
 use crate::{
     logic::{
         notices::Notices,
@@ -31,6 +31,9 @@ const HEARD_RECENTLY_MS: u64 = 2_000;
 
 pub(super) struct Leading {
     term: u64,
+    /// When this node became the leader.
+    pub(super) since: u64,
+    pub(super) old_data: OldData,
     pub(super) observed: Observed,
     /// Log index of this term's `Leading` entry: planning begins once it is applied.
     begins_at: Option<u64>,
@@ -105,6 +108,8 @@ impl Replica {
         let set_back_at = self.unapplied(|command| matches!(command, Command::ClockSetBack(_))).unwrap_or(0);
         self.leading = Some(Leading {
             term,
+            since: self.now.mono,
+            old_data: OldData::default(),
             observed: {
                 let mut observed = Observed::new(self.now.mono);
                 observed.runs_tasks_as(self.config.node, self.config.task_users);

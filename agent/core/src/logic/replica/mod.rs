@@ -11,6 +11,7 @@
 //! - `reports.rs`: reports from other nodes
 //! - `contact.rs`: reports of a node that receives no messages from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
+//! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in two machines
 //! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
@@ -28,17 +29,20 @@ mod contact;
 mod copies;
 mod disk;
 mod dns;
+mod doubled;
 mod hidden;
 mod images;
 mod joining;
 mod leading;
 mod moved;
 mod notify;
+mod old_data;
 mod propose;
 mod reads;
 mod recovery;
 mod reports;
 mod requests;
+mod returning;
 mod rotation;
 mod scripting;
 mod seat;
@@ -51,7 +55,7 @@ mod views;
 use super::{
     clock::ClusterClock,
     plan::CallKey,
-    raft::{Consensus, Content, Outgoing, Output, RaftError, TickTimings, originate},
+    raft::{Consensus, Content, Output, RaftError, TickTimings, originate},
     state::State,
 };
 use crate::model::{
@@ -59,17 +63,19 @@ use crate::model::{
     codec::DecodeError,
     command::Joiner,
     container::Image,
-    ids::{MemberId, NodeId, Now},
+    ids::{MemberId, Now},
     io::{Access, Effect, Input, Level, Restored},
     limits::{LOG_BYTES_MAX, SNAPSHOT_BYTES_MAX, TICK_MS},
 };
 pub use config::{Build, Config, Genesis, Timings};
 use contact::Contact;
 use disk::Disks;
+use doubled::Processes;
 use leading::Leading;
 use moved::Moved;
 use reads::Reads;
 use requests::Waiting;
+use returning::Returning;
 use rotation::KeyDistribution;
 use scripting::Scripting;
 use seat::SeatChange;
@@ -125,6 +131,8 @@ pub struct Replica {
     seat_change: Option<SeatChange>,
     contact: Contact,
     moved: Moved,
+    returning: Returning,
+    processes: Processes,
     tasks: Tasks,
     script: Scripting,
     access: Option<Arc<Access>>,
@@ -165,6 +173,8 @@ impl Replica {
             seat_change: None,
             contact: Contact::new(now.mono),
             moved: Moved::default(),
+            returning: Returning::default(),
+            processes: Processes::default(),
             tasks: Tasks::new(config.assignment.take(), now.mono + config.timings.alone_after_ms),
             script: Scripting::default(),
             access: None,
@@ -202,7 +212,8 @@ impl Replica {
         }
         self.clock = ClusterClock::new(self.applied, self.state.stamp_ms, self.now.mono);
         consensus.set_reluctant(self.config.on_trial.is_some());
-        consensus.campaign_if_alone();
+        self.returning = Returning::default();
+        self.returning.ask(self.now.mono);
         self.consensus = Some(consensus);
         Ok(())
     }
@@ -259,6 +270,7 @@ impl Replica {
             Input::Raft { from, to, messages, clocks } => {
                 self.hear_clocks(from, clocks);
                 self.hear_disk(from, clocks.disk);
+                self.hear_process(from, clocks.boot, None);
                 self.handle_raft(from, to, &messages);
             }
             Input::Snapshot { from, to, message, data } => self.handle_snapshot(from, to, &message, data),
@@ -290,6 +302,8 @@ impl Replica {
                 self.leave_seat(leave_seat);
             }
             Input::MembersNamed(members) => self.handle_members_named(members),
+            Input::LogSeen(node, log) => self.handle_log_seen(node, log),
+            Input::Doubled(by) => self.handle_doubled(by),
             Input::Seeds(more) => self.config.seeds.extend(more),
             Input::CertificateStatus(certificate_status) => self.handle_certificate_status(certificate_status),
             Input::Removed => self.handle_removed(),
@@ -358,6 +372,9 @@ impl Replica {
     fn settle(&mut self) {
         while !self.stopped {
             self.drain_consensus();
+            if self.restrict_elections() {
+                self.drain_consensus();
+            }
             self.compact();
             self.check_leadership();
             self.update_tasks();
@@ -445,35 +462,6 @@ impl Replica {
         if consensus.take_wants_snapshot() || many_entries || many_bytes || idle {
             consensus.compact(Arc::new(self.state.encode()));
         }
-    }
-
-    fn send(&mut self, outgoing: Vec<Outgoing>) {
-        let mut by_member: BTreeMap<MemberId, Vec<Vec<u8>>> = BTreeMap::new();
-        for message in outgoing {
-            match message {
-                Outgoing::Message { to, bytes } => by_member.entry(to).or_default().push(bytes),
-                Outgoing::Snapshot { to, message, data } => {
-                    if let Some((node, address)) = self.address_of(to) {
-                        self.effects.push_back(Effect::SendSnapshot { node, address, to, message, data });
-                    } else if let Some(consensus) = &mut self.consensus {
-                        consensus.snapshot_sent(to, false);
-                    }
-                }
-            }
-        }
-        for (to, messages) in by_member {
-            if let Some((node, address)) = self.address_of(to) {
-                let clocks = self.clocks();
-                self.effects.push_back(Effect::Send { node, address, to, messages, clocks });
-            }
-        }
-    }
-
-    fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
-        if let Some(node) = self.state.node_of_member(member) {
-            return Some((node.id, self.newest_address(node)));
-        }
-        self.contact.address_of(member)
     }
 
     fn log(&mut self, level: Level, text: String) {

@@ -12,6 +12,7 @@ use crate::model::{
     node::{NodeRecord, is_address},
     notice::Problem,
     query::{Answer, Report},
+    report::DOUBLED,
 };
 use std::collections::BTreeMap;
 
@@ -76,10 +77,22 @@ pub(super) struct Description {
 
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
+        if self.is_doubled(&report) {
+            // A node that waits for its new address is not lost.
+            self.heard(report.node);
+            return self.refuse(ticket, DOUBLED, format!("another process has the place of node {}", report.node));
+        }
+        if report.node == self.config.node {
+            return self.refuse(ticket, "invalid", "a node does not report to itself".into());
+        }
+        if report.leads {
+            return self.reply(ticket, Answer::Leaderless { members: Vec::new(), log: self.log_facts() });
+        }
         if self.leading.is_none() {
             self.hear_address(report.node, &report.address);
-            let answer = match self.leader_address() {
-                None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses() },
+            // The former leader may have started again before this node has missed it.
+            let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
+                None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses(), log: self.log_facts() },
                 _ => self.redirect(),
             };
             return self.reply(ticket, answer);
@@ -101,6 +114,7 @@ impl Replica {
         let (reporter, round_trip_ms, wall_ms) = (report.node, report.round_trip_ms, report.wall_ms);
         let task_users = report.task_users;
         let has_way_back = !report.unreached.contains(&self.config.address);
+        self.check_reported_data(&report);
         if is_recorded {
             self.confirm_address(reporter);
         }
@@ -134,6 +148,7 @@ impl Replica {
             orders,
             authorities: self.state.authorities(),
             leave_seat,
+            log: self.log_facts(),
         };
         self.reply(ticket, answer);
     }

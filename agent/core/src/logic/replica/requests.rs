@@ -335,6 +335,9 @@ impl Replica {
 
     /// Names the managers that are missing, as far as this node knows.
     fn why_leaderless(&self) -> String {
+        if let Some(why) = self.why_refused() {
+            return why;
+        }
         let Some(consensus) = &self.consensus else { return "this node knows no leader yet".into() };
         let group = consensus.membership();
         let leaves = group.outgoing.iter().filter(|m| !group.voters.contains(m));
@@ -348,7 +351,7 @@ impl Replica {
             .collect();
         let voters = group.voters.len();
         match missing.is_empty() {
-            true => "no leader is elected at the moment".into(),
+            true => self.why_behind().unwrap_or_else(|| "no leader is elected at the moment".into()),
             false => format!("no majority of the {voters} managers: waiting for {}", missing.join(", ")),
         }
     }

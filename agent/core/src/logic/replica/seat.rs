@@ -1,8 +1,11 @@
 //! This node's seat, which is its membership in the Raft group: how the node takes and leaves its seat, and handles messages for it.
 
-use super::{Level, Replica, Waiting, contact::Contact, reads::Reads};
+use super::{Level, Replica, Waiting, contact::Contact, reads::Reads, returning::Returning};
 use crate::{
-    logic::{raft::Consensus, state::State},
+    logic::{
+        raft::{Consensus, Outgoing},
+        state::State,
+    },
     model::{
         ids::{MemberId, NodeId, Ticket},
         io::{Batch, Effect, Keyring, Restored, Seat},
@@ -53,7 +56,8 @@ impl Replica {
             Kind::Begin(batch, member) => {
                 let restored =
                     Restored { member: Some(member), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
-                self.resume(member, &restored)
+                // This process has just written the data.
+                self.resume(member, &restored).map(|()| self.returning = Returning::default())
             }
             Kind::Take(member) => self.resume(member, &Restored { member: Some(member), ..Restored::default() }),
             Kind::Leave => {
@@ -137,12 +141,42 @@ impl Replica {
         self.reads = Reads::default();
     }
 
+    pub(super) fn send(&mut self, outgoing: Vec<Outgoing>) {
+        let mut by_member: BTreeMap<MemberId, Vec<Vec<u8>>> = BTreeMap::new();
+        for message in outgoing {
+            match message {
+                Outgoing::Message { to, bytes } => by_member.entry(to).or_default().push(bytes),
+                Outgoing::Snapshot { to, message, data } => {
+                    if let Some((node, address)) = self.address_of(to) {
+                        self.effects.push_back(Effect::SendSnapshot { node, address, to, message, data });
+                    } else if let Some(consensus) = &mut self.consensus {
+                        consensus.snapshot_sent(to, false);
+                    }
+                }
+            }
+        }
+        for (to, messages) in by_member {
+            if let Some((node, address)) = self.address_of(to) {
+                let clocks = self.clocks();
+                self.effects.push_back(Effect::Send { node, address, to, messages, clocks });
+            }
+        }
+    }
+
+    fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
+        if let Some(node) = self.state.node_of_member(member) {
+            return Some((node.id, self.newest_address(node)));
+        }
+        self.contact.address_of(member)
+    }
+
     pub(super) fn handle_raft(&mut self, from: NodeId, to: MemberId, messages: &[Vec<u8>]) {
         let dropped: Vec<String> = messages.iter().filter_map(|bytes| self.step(from, to, bytes, None).err()).collect();
         // Log one line for each batch, so that a sender cannot fill the log.
         if let Some(why) = dropped.first() {
             self.log(Level::Warn, format!("dropped {} of {} Raft messages from node {from}: {why}", dropped.len(), messages.len()));
         }
+        self.check_forgetful();
         self.heard(from);
     }
 

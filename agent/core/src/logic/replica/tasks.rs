@@ -72,6 +72,19 @@ impl Replica {
         self.tasks.leaving_by.get_or_insert(self.now.mono + LEAVE_WITHIN_MS);
     }
 
+    pub(super) fn is_removed(&self) -> bool {
+        self.tasks.leaving_by.is_some()
+    }
+
+    pub(super) fn postpone_stored_orders(&mut self, until: u64) {
+        self.tasks.stored_orders_at = self.tasks.stored_orders_at.max(until);
+    }
+
+    /// The highest log index that this node has applied or has got orders for.
+    pub(super) fn newest_index(&self) -> u64 {
+        self.tasks.answered.as_ref().map_or(0, |orders| orders.index).max(self.applied)
+    }
+
     /// Ends this node's tasks, because the daemon must stop together with them. Returns how long that may take, in milliseconds.
     pub(super) fn end_tasks(&mut self) -> u64 {
         self.tasks.ending = true;

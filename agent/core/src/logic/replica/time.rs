@@ -44,6 +44,7 @@ impl Replica {
     pub(super) fn clocks(&self) -> Clocks {
         let leads = self.leading.is_some();
         Clocks {
+            boot: self.config.boot,
             wall_ms: self.now.wall,
             cluster_ms: if leads { self.clock.reading(self.now.mono) } else { 0 },
             disk: self.disks.facts(self.now.mono),

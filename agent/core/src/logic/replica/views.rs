@@ -91,6 +91,7 @@ impl Replica {
         }
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
+        status.notes.extend(self.old_data_note());
         explain(&mut status.services, unplaced);
         status
     }
@@ -102,6 +103,8 @@ impl Replica {
         problems.extend(self.clock_problems());
         problems.extend(self.label_problems());
         problems.extend(self.full_disks());
+        problems.extend(self.old_data_problems());
+        problems.extend(self.doubled_nodes());
         problems
     }
 

@@ -1,0 +1,142 @@
+//! Protects the group from a member whose disk is older than its promises (`docs/decisions/0012`).
+//!
+//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts the member's part in
+//! elections, and lets the leader send forgotten entries again.
+
+use super::Consensus;
+use crate::model::{
+    ids::MemberId,
+    query::{LogFacts, LogPosition},
+};
+use raft::{
+    ProgressState,
+    eraftpb::{Message, MessageType},
+};
+
+/// The contexts of a rejection that asks the leader to find the end of this member's log again. An older build ignores such a rejection.
+/// The first one says that entries are certainly missing.
+const FORGOTTEN: &[u8] = b"forgotten";
+const UNSURE: &[u8] = b"unsure";
+
+/// Which candidates a member supports, including itself. Raft's own rules apply in addition.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Supported {
+    /// The candidate's log must end here or later.
+    pub log: LogPosition,
+    /// The candidate's term must be higher: the member may have voted in this term.
+    pub after_term: u64,
+}
+
+impl Supported {
+    pub const NONE: Supported = Supported { log: LogPosition { term: u64::MAX, index: u64::MAX }, after_term: u64::MAX };
+}
+
+impl Consensus {
+    pub fn supported(&self) -> Supported {
+        self.supported
+    }
+
+    pub fn support(&mut self, supported: Supported) {
+        if std::mem::replace(&mut self.supported, supported) != supported {
+            self.campaign_if_alone();
+        }
+    }
+
+    /// Makes this member a follower without a leader, in this term or in its own if that is higher.
+    pub fn follow_in(&mut self, term: u64) {
+        self.node.raft.become_follower(term.max(self.term()), raft::INVALID_ID);
+        self.draw_timeout();
+    }
+
+    pub fn last_position(&self) -> LogPosition {
+        LogPosition { term: self.last_term(), index: self.last_index() }
+    }
+
+    pub fn log_facts(&self, epoch: u32) -> LogFacts {
+        let index = self.commit_index();
+        let committed = LogPosition { term: self.node.raft.raft_log.term(index).unwrap_or(0), index };
+        LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
+    }
+
+    /// The member that the last message has shown to lack acknowledged entries. It may be this member.
+    pub fn take_forgetful(&mut self) -> Option<MemberId> {
+        self.forgetful.take()
+    }
+
+    /// The index up to which a member has acknowledged the log (leader only).
+    pub fn acknowledged_by(&self, member: MemberId) -> Option<u64> {
+        self.node.raft.prs().get(member.0).map(|progress| progress.matched)
+    }
+
+    pub(super) fn may_lead(&self) -> bool {
+        self.last_position() >= self.supported.log
+    }
+
+    /// The only voter needs no message for its election, so only the lack of ticks can prevent it.
+    pub(super) fn must_not_elect_itself(&self) -> bool {
+        let conf = &self.node.store().conf;
+        !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()
+    }
+
+    /// A member that supports no candidate may be a copy. The others must not take its messages for those of the original.
+    pub(super) fn may_send(&self, message: &Message) -> bool {
+        message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
+    }
+
+    /// Returns whether raft-rs may get the message.
+    pub(super) fn screen(&mut self, message: &mut Message) -> bool {
+        match message.get_msg_type() {
+            MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
+                let log = LogPosition { term: message.log_term, index: message.index };
+                // A member gets its vote only after it has got the log. So a voter without a log has lost it.
+                let is_supported = self.last_index() > 0 && log >= self.supported.log && message.term > self.supported.after_term;
+                // raft-rs rejects a candidate with a lower term, which learns the present term in this way.
+                is_supported || message.term < self.term()
+            }
+            MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => message.reject || self.may_lead(),
+            MessageType::MsgTimeoutNow => self.may_lead(),
+            MessageType::MsgHeartbeat => {
+                self.check_commit(message);
+                true
+            }
+            MessageType::MsgAppendResponse if message.reject && [FORGOTTEN, UNSURE].contains(&&message.context[..]) => {
+                self.probe_again(message);
+                false
+            }
+            _ => true,
+        }
+    }
+
+    /// A heartbeat commits entries without comparing them, because the member has acknowledged them. But an old disk may lack them, or have
+    /// entries of an earlier leader in their place. A log certainly matches the leader's only if it ends in the leader's term.
+    fn check_commit(&mut self, heartbeat: &mut Message) {
+        let is_missing = heartbeat.commit > self.last_index();
+        if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {
+            return;
+        }
+        heartbeat.commit = 0;
+        if is_missing {
+            self.forgetful = Some(self.member);
+        }
+        let context = if is_missing { FORGOTTEN } else { UNSURE }.to_vec();
+        let (to, from, term) = (heartbeat.from, self.member.0, heartbeat.term);
+        let mut rejection = Message { to, from, term, reject: true, context, ..Message::default() };
+        rejection.set_msg_type(MessageType::MsgAppendResponse);
+        self.node.raft.msgs.push(rejection);
+    }
+
+    /// Forgets what a member has acknowledged, as a new leader does. This is safe even if the rejection is outdated.
+    fn probe_again(&mut self, rejection: &Message) {
+        if !self.is_leader() || rejection.term != self.term() {
+            return;
+        }
+        let Some(progress) = self.node.raft.mut_prs().get_mut(rejection.from) else { return };
+        if progress.state == ProgressState::Replicate {
+            progress.become_probe();
+        }
+        progress.matched = 0;
+        if rejection.context == FORGOTTEN {
+            self.forgetful = Some(MemberId(rejection.from));
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Notices that two processes run as one node, because a data folder was copied to another machine.
+//!
+//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place. While
+//! it is heard, the reports of the other process are refused. So the other one gets no orders and no Raft messages. No process is stopped:
+//! only a person knows which machine has the right data.
+
+use super::Replica;
+use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
+use std::collections::BTreeMap;
+
+/// Two processes run at once if both were heard during a time of this length. A shorter time may come from late messages.
+const OVERLAP_MS: u64 = 2_000;
+/// A node gets a new address only after its former process was silent for this long.
+const SILENT_MS: u64 = 3_000;
+/// The same time for a process that is known to be a copy. Most machines restart in less time.
+const COPY_WAITS_MS: u64 = 60_000;
+/// The status names two processes until one of them was silent for this long.
+const NAMED_MS: u64 = 10_000;
+const PROCESSES_MAX: usize = 3;
+
+#[derive(Debug, Default)]
+pub(super) struct Processes {
+    /// The last processes of each node, in the order in which they were first heard.
+    heard: BTreeMap<NodeId, Vec<Process>>,
+    /// When this node's own reports were refused first and last.
+    refused: Option<(u64, u64)>,
+}
+
+#[derive(Debug)]
+struct Process {
+    boot: u64,
+    first: u64,
+    last: u64,
+    /// `None`: it has sent only Raft messages.
+    address: Option<String>,
+}
+
+impl Process {
+    fn overlaps(&self, other: &Process) -> bool {
+        self.boot != other.boot && self.last.min(other.last) > self.first.max(other.first) + OVERLAP_MS
+    }
+
+    fn may_be_at(&self, address: &str) -> bool {
+        self.address.as_ref().is_none_or(|own| own == address)
+    }
+}
+
+impl Replica {
+    pub(super) fn hear_process(&mut self, node: NodeId, boot: u64, address: Option<&str>) {
+        if boot == 0 || !self.state.nodes.contains_key(&node) {
+            return;
+        }
+        let (heard, now) = (&mut self.processes.heard, self.now.mono);
+        if !heard.contains_key(&node) {
+            heard.retain(|node, _| self.state.nodes.contains_key(node));
+        }
+        let processes = heard.entry(node).or_default();
+        let place = processes.iter().position(|process| process.boot == boot).unwrap_or_else(|| {
+            if processes.len() == PROCESSES_MAX {
+                let most_silent = (0..PROCESSES_MAX).min_by_key(|place| processes[*place].last);
+                processes.remove(most_silent.expect("there are processes"));
+            }
+            processes.push(Process { boot, first: now, last: now, address: None });
+            processes.len() - 1
+        });
+        let process = &mut processes[place];
+        process.last = now;
+        if process.address.is_none() {
+            process.address = address.filter(|address| is_address(address)).map(str::to_owned);
+        }
+    }
+
+    /// Records the process that has sent the report. Returns whether another process has this node's place, or may still have it.
+    pub(super) fn is_doubled(&mut self, report: &Report) -> bool {
+        if report.node == self.config.node {
+            self.hear_process(report.node, self.config.boot, Some(&self.config.address.clone()));
+        }
+        self.hear_process(report.node, report.boot, Some(&report.address));
+        let Some(record) = self.state.nodes.get(&report.node) else { return false };
+        let has_moved = report.address != record.address;
+        if report.node == self.config.node {
+            return has_moved && report.address != self.config.address;
+        }
+        if has_moved && report.doubled {
+            return true;
+        }
+        let (Some(leading), Some(processes)) = (&self.leading, self.processes.heard.get(&report.node)) else { return false };
+        let Some(place) = processes.iter().position(|process| process.boot == report.boot) else { return false };
+        let (own, now) = (&processes[place], self.now.mono);
+        let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
+            _ if other_place == place || !other.may_be_at(&record.address) => false,
+            (true, true) => other.last + COPY_WAITS_MS > now,
+            (true, false) => other.last + SILENT_MS > now,
+            // Both name the same address.
+            (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
+            (false, false) => false,
+        };
+        // A new leader may not have heard the other process yet.
+        has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
+    }
+
+    /// Node `by` has refused this node's report.
+    pub(super) fn handle_doubled(&mut self, by: Option<NodeId>) {
+        let now = self.now.mono;
+        self.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });
+        self.postpone_stored_orders(now + COPY_WAITS_MS);
+        let was_known = self.why_refused().is_some();
+        let first = self.processes.refused.filter(|(_, last)| last + NAMED_MS > now).map_or(now, |(first, _)| first);
+        self.processes.refused = Some((first, now));
+        if let Some(why) = self.why_refused().filter(|_| !was_known) {
+            self.log(Level::Error, why);
+        }
+    }
+
+    /// Why this node takes no part, if its reports are refused for longer than those of a node with a new address.
+    pub(super) fn why_refused(&self) -> Option<String> {
+        let (first, last) = self.processes.refused?;
+        let why = "another machine runs with the same data folder, so this node waits: stop one of the two and delete its data folder";
+        (first + SILENT_MS < last && last + NAMED_MS > self.now.mono).then(|| why.into())
+    }
+
+    pub(super) fn doubled_nodes(&self) -> Vec<Problem> {
+        let problem = |(node, processes): (&NodeId, &Vec<Process>)| {
+            let record = self.state.nodes.get(node)?;
+            let running = || processes.iter().filter(|process| process.last + NAMED_MS > self.now.mono);
+            let pair = running().find_map(|one| Some([one, running().find(|other| one.overlaps(other))?]))?;
+            let (name, [one, other]) = (&record.name, pair.map(|process| process.address.as_ref().unwrap_or(&record.address)));
+            let text = format!(
+                "node {name} runs twice, at {one} and at {other}, because its data folder was copied: stop the copy, delete its data \
+                 folder, and let it join with a token"
+            );
+            Some(Problem::new(format!("node {name} twice"), text))
+        };
+        self.processes.heard.iter().filter_map(problem).collect()
+    }
+}

@@ -1,0 +1,112 @@
+//! What a leader does about nodes with old data: it gives them their seats again, and names in the status what it has found.
+
+use super::Replica;
+use crate::{
+    logic::plan::{Call, CallKey},
+    model::{
+        ids::{MemberId, NodeId},
+        io::Level,
+        notice::Problem,
+        query::Report,
+    },
+};
+use std::collections::BTreeMap;
+
+/// How long the status names something that has happened.
+const NAMED_MS: u64 = 3_600_000;
+/// A deposed leader steps down within this time.
+const STEPS_DOWN_WITHIN_MS: u64 = 4_000;
+/// Another leader is forgotten if it has not answered for this long.
+const OTHER_LEADER_MS: u64 = 30_000;
+
+#[derive(Debug, Default)]
+pub(super) struct OldData {
+    /// The last member that lacked acknowledged entries: the log index that it must reach, and when it said so.
+    forgetful: Option<(MemberId, u64, u64)>,
+    /// A node that has seen more of the log than this leader has: its log index, and when it said so.
+    ahead: Option<(NodeId, u64, u64)>,
+    /// Other nodes that lead, and when they said so first and last.
+    leaders: BTreeMap<NodeId, (u64, u64)>,
+}
+
+impl Replica {
+    /// Call this after Raft messages.
+    pub(super) fn check_forgetful(&mut self) {
+        let Some(member) = self.consensus.as_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
+        if let Some(leading) = &mut self.leading {
+            leading.old_data.forgetful = Some((member, self.applied, self.now.mono));
+        } else {
+            // The process may not have started again: a virtual machine can return to a snapshot together with its memory.
+            self.returning.ask(self.now.mono);
+            self.log(Level::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
+        }
+    }
+
+    /// Compares a node's report with what this leader knows about the node.
+    pub(super) fn check_reported_data(&mut self, report: &Report) {
+        let is_settled = self.leads_settled();
+        let (Some(leading), Some(consensus)) = (&mut self.leading, &self.consensus) else { return };
+        if report.applied > consensus.last_index() {
+            leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
+        }
+        // The disk is from before the node got its seat. If only the report is that old, the call changes nothing.
+        let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
+        if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
+            && is_settled
+            && leading.may_call(CallKey::Enlist(member), self.now.mono)
+        {
+            self.call(Call::Enlist { node: report.node, member });
+        }
+    }
+
+    pub(super) fn hear_other_leader(&mut self, node: NodeId) {
+        let now = self.now.mono;
+        if let Some(leading) = &mut self.leading {
+            leading.old_data.leaders.retain(|_, (_, last)| *last + OTHER_LEADER_MS > now);
+            leading.old_data.leaders.entry(node).or_insert((now, now)).1 = now;
+        }
+    }
+
+    /// The name of the member that lacked entries, and whether it has them again.
+    fn forgetful(&self) -> Option<(&str, bool)> {
+        let (member, needed, at) = self.leading.as_ref()?.old_data.forgetful?;
+        let is_mended = self.consensus.as_ref()?.acknowledged_by(member)? >= needed;
+        (!is_mended || at + NAMED_MS > self.now.mono).then_some((&self.state.node_of_member(member)?.name, is_mended))
+    }
+
+    pub(super) fn old_data_note(&self) -> Option<String> {
+        let (name, _) = self.forgetful().filter(|(_, is_mended)| *is_mended)?;
+        Some(format!(
+            "node {name} came back with an old copy of its data folder, and has the whole log again. Check its volumes: they may be old, too"
+        ))
+    }
+
+    pub(super) fn old_data_problems(&self) -> Vec<Problem> {
+        let Some(found) = self.leading.as_ref().map(|leading| &leading.old_data) else { return Vec::new() };
+        let (mut problems, now) = (Vec::new(), self.now.mono);
+        let name = |node: NodeId| self.state.nodes.get(&node).map(|node| &node.name);
+        if let Some((name, false)) = self.forgetful() {
+            let text = format!("node {name} came back with an old copy of its data folder: wait until the leader has sent it the log");
+            problems.push(Problem::new(format!("old data of {name}"), text));
+        }
+        if let Some((node, index, _)) = found.ahead.filter(|(.., at)| at + NAMED_MS > now)
+            && let Some(name) = name(node)
+        {
+            let text = format!(
+                "writes are lost: node {name} has seen log entry {index}, but the managers came back with older data. Remove other \
+                 managers that have newer data with `disco node rm`, restart discod on the workers, and apply your changes again"
+            );
+            problems.push(Problem::new("lost writes", text));
+        }
+        let lasting =
+            found.leaders.iter().filter(|(_, (first, last))| first + STEPS_DOWN_WITHIN_MS < *last && last + OTHER_LEADER_MS > now);
+        for name in lasting.filter_map(|(node, _)| name(*node)) {
+            let text = format!(
+                "node {name} leads a second cluster with the same name, because managers came back with old data: stop the managers of \
+                 one of the two, and remove them from the other with `disco node rm`"
+            );
+            problems.push(Problem::new(format!("second leader {name}"), text));
+        }
+        problems
+    }
+}

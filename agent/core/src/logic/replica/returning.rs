@@ -1,0 +1,154 @@
+//! A member that starts does not trust its disk: the disk may be an old copy, or the cluster may have continued without this member.
+//!
+//! So the member first sends a report to the nodes that it knows, and takes no part in elections until they have answered. The answers say
+//! where their logs end. From then on it supports only candidates that have these entries. It waits only for a limited time, because a
+//! majority must be able to start without the others. So a leader keeps asking the nodes that it has lost. `docs/decisions/0012` explains
+//! the limits.
+
+use super::Replica;
+use crate::{
+    logic::raft::Supported,
+    model::{
+        ids::NodeId,
+        io::Level,
+        node::{NodeRecord, NodeState, Role},
+        query::{LogFacts, LogPosition, ManagerAddress},
+    },
+};
+use std::collections::BTreeSet;
+
+/// How long a member waits for other members that do not answer.
+const WAITS_MS: u64 = 3_000;
+/// How long it waits if its report has not tried all addresses yet, or if it cannot reach the leader that the others name.
+const WAITS_MS_MAX: u64 = 10_000;
+/// How long a voter with a longer log is preferred. Its last entries may not be committed, and the voter may fail.
+const PREFERRED_MS: u64 = 8_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Returning {
+    asking: Option<Asking>,
+    /// The newest committed entry of another member. Every rightful leader has it.
+    committed: LogPosition,
+    /// The end of the newest log of another voter, and until when candidates need it.
+    preferred: (LogPosition, u64),
+    /// The highest term of another voter.
+    term: u64,
+}
+
+#[derive(Debug)]
+struct Asking {
+    /// When the waiting times begin. It may be in the future.
+    since: u64,
+    answered: BTreeSet<NodeId>,
+    /// A report has tried all addresses, and has found no leader.
+    has_tried_all: bool,
+}
+
+impl Returning {
+    /// Begins to ask. Before `since`, only the answer of a leader ends this.
+    pub(super) fn ask(&mut self, since: u64) {
+        let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
+        self.asking = Some(Asking { since, answered: BTreeSet::new(), has_tried_all: false });
+    }
+
+    pub(super) fn is_asking(&self) -> bool {
+        self.asking.is_some()
+    }
+
+    pub(super) fn report_ended(&mut self, has_leader: bool) {
+        if let Some(asking) = &mut self.asking {
+            asking.has_tried_all = !has_leader;
+        }
+    }
+}
+
+impl Replica {
+    pub(super) fn log_facts(&self) -> LogFacts {
+        self.consensus.as_ref().map(|consensus| consensus.log_facts(self.state.epoch)).unwrap_or_default()
+    }
+
+    pub(super) fn handle_log_seen(&mut self, node: NodeId, log: LogFacts) {
+        let (Some(consensus), returning) = (&mut self.consensus, &mut self.returning) else { return };
+        let was_recovered = log.epoch > self.state.epoch;
+        if was_recovered || returning.is_asking() {
+            returning.committed = returning.committed.max(log.committed);
+        }
+        if let Some(asking) = &mut returning.asking {
+            asking.answered.insert(node);
+            let group = consensus.membership();
+            let seat = self.state.nodes.get(&node).and_then(|node| node.member);
+            if log.leads || seat.is_some_and(|seat| group.voters.contains(&seat) || group.outgoing.contains(&seat)) {
+                returning.term = returning.term.max(log.term);
+                if log.term > consensus.term() && !was_recovered {
+                    consensus.follow_in(log.term);
+                }
+                if !log.leads {
+                    returning.preferred = (returning.preferred.0.max(log.last), self.now.mono + PREFERRED_MS);
+                }
+            }
+            // A leader from before a recovery knows nothing about this member's promises.
+            if log.leads && log.epoch >= self.state.epoch {
+                returning.asking = None;
+            }
+        }
+        if was_recovered && consensus.is_leader() {
+            consensus.follow_in(0);
+            self.log(Level::Warn, format!("node {node} says that the cluster was recovered without this node"));
+        } else if log.leads {
+            self.hear_other_leader(node);
+        }
+    }
+
+    /// Tells Raft which candidates this member supports now. Returns whether that has changed.
+    pub(super) fn restrict_elections(&mut self) -> bool {
+        if self.returning.asking.as_ref().is_some_and(|asking| self.has_asked_enough(asking)) {
+            self.returning.asking = None;
+        }
+        let is_removed = self.is_removed();
+        let Some(consensus) = &mut self.consensus else { return false };
+        if is_removed && consensus.is_leader() {
+            consensus.follow_in(0);
+        }
+        let Returning { asking, committed, preferred: (preferred, until), term } = &self.returning;
+        let log = if self.now.mono < *until { *committed.max(preferred) } else { *committed };
+        let supported = if asking.is_some() || is_removed { Supported::NONE } else { Supported { log, after_term: *term } };
+        let has_changed = consensus.supported() != supported;
+        consensus.support(supported);
+        has_changed
+    }
+
+    fn has_asked_enough(&self, asking: &Asking) -> bool {
+        let Some(waited_ms) = self.now.mono.checked_sub(asking.since) else { return false };
+        // The state names all known nodes only after the stored log is applied.
+        if self.consensus.as_ref().is_none_or(|consensus| self.applied < consensus.commit_index()) {
+            return false;
+        }
+        let mut members = self.state.nodes.values().filter(|node| node.member.is_some() && node.id != self.config.node);
+        let is_complete = asking.has_tried_all && (waited_ms >= WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
+        is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
+    }
+
+    /// The nodes that may be managers without this node's knowledge. For a leader, these are the lost ones.
+    pub(super) fn possible_managers(&self) -> impl Iterator<Item = ManagerAddress> {
+        let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
+        let is_unknown = |node: &&NodeRecord| if self.leading.is_some() { node.state == NodeState::Lost } else { node.member.is_none() };
+        let nodes = self.state.nodes.values().filter(|node| node.id != self.config.node).filter(may_manage).filter(is_unknown);
+        nodes.map(|node| ManagerAddress::to(node.id, node.address.clone()))
+    }
+
+    /// Whether another member has committed entries that this member lacks.
+    pub(super) fn is_behind(&self) -> bool {
+        self.consensus.as_ref().is_some_and(|consensus| consensus.last_position() < self.returning.committed)
+    }
+
+    /// Why this member does not lead, as text for people, if its data is the reason.
+    pub(super) fn why_behind(&self) -> Option<String> {
+        let (name, needed) = (&self.config.name, self.returning.committed.index);
+        self.is_behind().then(|| {
+            format!(
+                "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \
+                 these managers and run `disco recover`"
+            )
+        })
+    }
+}
