@@ -51,7 +51,9 @@ pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &No
     let round_trip = |node: &NodeRecord| input.observed.round_trip_ms(node.id).unwrap_or(0);
     let slower = round_trip(better).max(round_trip(worse));
     let gives = count(input, worse, known(worse), round_trip(worse)) - crowding(worse, &others);
-    count(input, better, memory, slower) - crowding(better, &others) - gives
+    let gain = count(input, better, memory, slower) - crowding(better, &others) - gives;
+    // A learner needs only `STILL_BETTER`, which a longer time in the cluster alone could reach.
+    if gain > time_points(input, better) - time_points(input, worse) { gain } else { gain.min(0) }
 }
 
 /// The memory of the node's machine, as its provider reports it.
@@ -61,10 +63,13 @@ fn provided_memory(input: &PlanInput, node: &NodeRecord) -> Option<u64> {
 }
 
 fn count(input: &PlanInput, node: &NodeRecord, memory: u64, round_trip_ms: u32) -> i64 {
-    let minutes = input.stamp_ms().saturating_sub(node.since_ms) / 60_000;
-    let seen = PER_MINUTES_DOUBLING * minutes.clamp(1, MINUTES_COUNTED_MAX).ilog2();
     let slow = PER_LATENCY_DOUBLING * (round_trip_ms / ROUND_TRIP_GOOD_MS).max(1).ilog2();
-    memory_points(memory) + i64::from(seen) - i64::from(slow)
+    memory_points(memory) + time_points(input, node) - i64::from(slow)
+}
+
+fn time_points(input: &PlanInput, node: &NodeRecord) -> i64 {
+    let minutes = input.stamp_ms().saturating_sub(node.since_ms) / 60_000;
+    i64::from(PER_MINUTES_DOUBLING * minutes.clamp(1, MINUTES_COUNTED_MAX).ilog2())
 }
 
 /// The points for memory: logarithmic, but linear between two powers of two.

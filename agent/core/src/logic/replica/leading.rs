@@ -195,6 +195,10 @@ impl Replica {
 
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
+            // A node that is joining may run an older program.
+            Decision::Propose(Command::KindsAllow(_)) if self.unapplied(|command| matches!(command, Command::Join { .. })).is_some() => {
+                false
+            }
             Decision::Propose(command) => {
                 let kind = command.kind();
                 match self.propose(None, None, command) {
