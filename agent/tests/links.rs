@@ -302,7 +302,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
                 ways.into_iter().zip([false, false, true]).zip([false, true, true]).map(|((a, b), c)| (a, b, c))
             {
                 there.trust.set_keyring(is_manager.then_some(&there.keyring)).expect("the node belongs to this cluster");
-                here.peers.report(report(here.node), vec![way.clone()]);
+                here.peers.report(report(here.node), vec![way.clone()], Vec::new());
                 let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("a report is answered") };
                 assert_eq!(
                     (leader.map(|(node, _)| node), managers.len()),

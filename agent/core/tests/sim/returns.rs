@@ -89,7 +89,7 @@ pub fn a_disk_is_doubled(world: &mut World) {
 
 /// All removed members start again at once, with their last disks or with backups. They may be a majority of the voters that they know.
 /// If they can reach the cluster, none of them may lead. If they cannot, they may lead, but their status must name a problem. In both cases
-/// they must stop once they reach the cluster. No other event may follow this one.
+/// they must stop once they reach the cluster. The limit: a second cluster that has removed the real leader's node no longer misses it.
 pub fn removed_members_return(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let removed = world.replica(leader).expect("a leader runs").state().removed.clone();
@@ -122,7 +122,7 @@ pub fn removed_members_return(world: &mut World) {
         world.run_until(world.now + WATCHED_MS);
         if let Some(host) = second_leader(world) {
             world.counts.add(Count::SecondClusters);
-            until(world, "a second cluster looks healthy", |world| !world.is_up(host) || names(world, host, ""));
+            until(world, "a second cluster looks healthy", |world| !knows(world, host, leader) || names(world, host, ""));
         }
         world.network.heal();
     }
