@@ -394,6 +394,7 @@ fn status(places: &[(NodeId, String)]) -> StatusView {
     };
     let tasks = places.iter().enumerate().map(task).collect();
     StatusView {
+        provider: Default::default(),
         cluster: ClusterId(1),
         cluster_name: "home".into(),
         leader: None,

@@ -1,8 +1,11 @@
 //! Tests public services on real nodes: visitors reach them on each node, and notice neither updates nor ended processes.
 
 mod common;
+#[path = "live_services/tasks.rs"]
+#[allow(dead_code, reason = "this test needs only a part of it")]
+mod tasks;
 
-use common::{Project, is_running, kill, wait_until};
+use common::{Project, is_running, kill, kill_together, wait_until};
 use std::{
     fs,
     io::{Read as _, Write as _},
@@ -17,6 +20,8 @@ use std::{
 };
 
 const SOON: Duration = Duration::from_secs(30);
+/// Each visitor has one request in progress at a time.
+const VISITORS: usize = 4;
 
 fn declare(project: &Project, options: &str) {
     project.write(
@@ -92,7 +97,7 @@ impl Visitors {
                 failed
             })
         };
-        let threads = (0..4).map(visitor).collect();
+        let threads = (0..VISITORS).map(visitor).collect();
         Visitors { stop, answers, threads }
     }
 
@@ -172,5 +177,50 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     project.ok(&["apply", "--yes"]);
     let all = processes(project.path());
     wait_until(SOON, "the processes for visitors to end", || !all.iter().any(|pid| is_running(*pid)), || project.tell());
+    project.ok(&["destroy", "--yes"]);
+}
+
+#[test]
+fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
+    let project = Project::new();
+    declare(&project, "replicas: 3, public: 'example.org'");
+    project.ok(&["bootstrap", "--yes"]);
+    wait_until(SOON, "each node takes visitors", || doors(&project).len() == 3, || project.tell());
+    // The faults happen on one node. The visitors use the other two.
+    let status = project.status().expect("the cluster answers");
+    let named = |list: &serde_json::Value, key: &str| {
+        list.as_array().and_then(|all| all.iter().find(|node| node[key] == "n3")).cloned().expect("the cluster has three nodes")
+    };
+    let (victim, its_door) = (named(&status["nodes"], "name"), named(&status["public"]["nodes"], "node"));
+    let host = victim["address"].as_str().and_then(|address| address.split(':').next()).expect("a node has an address");
+    let doors: Vec<String> = doors(&project).into_iter().filter(|door| its_door["http"] != **door).collect();
+    let running = || project.tasks("hello").into_iter().filter(|task| task.state == "running").collect::<Vec<_>>();
+
+    // Returns how many requests fail from the fault until another task has replaced the one on the node.
+    let count = |what: &str, fault: &dyn Fn(u32)| {
+        let is_served = || running().len() == 3 && doors.iter().all(|door| is_page(&get(door, "example.org")));
+        wait_until(SOON, "both nodes to show the page", is_served, || project.tell());
+        let pid = running().iter().find(|task| task.address == host).expect("each node has a task").pid;
+        let visitors = Visitors::start(&doors);
+        visitors.wait_for_more();
+        fault(pid);
+        let is_replaced = || !is_running(pid) && running().iter().filter(|task| task.pid != pid).count() == 3;
+        wait_until(SOON, &format!("a new task after {what}"), is_replaced, || project.tell());
+        visitors.wait_for_more();
+        let (answers, failed) = visitors.end();
+        println!("{what}: {answers} requests, {} failed {:?}", failed.len(), failed.first());
+        failed.len()
+    };
+    assert!(count("a killed task", &kill) <= VISITORS);
+    assert_eq!(count("a drain", &|_| drop(project.ok(&["node", "drain", "n3"]))), 0);
+    project.ok(&["node", "undrain", "n3"]);
+    project.ok(&["service", "restart", "hello"]);
+    // Without its program, the node stays dead.
+    let program = project.instance_at(host).join("discod");
+    let kill_node = |_| {
+        fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");
+        kill_together(&project.processes_of(host));
+    };
+    assert!(count("a killed node", &kill_node) <= VISITORS);
     project.ok(&["destroy", "--yes"]);
 }

@@ -223,8 +223,9 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     first.parameters.insert(SPOT.into(), "false".into());
     first.parameters.insert(parameter::KEY_NAME.into(), aws.name());
     let launched = aws.launch_first(&first).expect("the instance is launched");
-    aws.attach(&launched.id, &address.allocation).expect("the address was moved");
-    aws.attach(&launched.id, &address.allocation).expect("the resource exists");
+    aws.attach(std::slice::from_ref(&launched.id), &address.allocation).expect("the address was moved");
+    let attached = aws.attach(&["i-00000000".into(), launched.id.clone()], &address.allocation).expect("the address stays");
+    assert_eq!((&attached.id, attached.address), (&launched.id, format!("{}:5080", address.ip)));
     aws.open_port(&group, &["203.0.113.7/32".into()]).expect("the port was opened");
     let parameters = there.parameters.clone();
     let drift = || aws.drift(&parameters).expect("EC2 answers");

@@ -161,7 +161,7 @@ fn unsupported_calls_fail_permanently(stage: &impl Stage) {
         ProviderCall::Start { id: id.clone() },
         ProviderCall::Stop { id: id.clone() },
         ProviderCall::Terminate { id: id.clone() },
-        ProviderCall::Attach { id: id.clone(), address: "10.0.0.1".into() },
+        ProviderCall::Attach { ids: vec![id.clone()], address: "10.0.0.1".into() },
     ];
     for call in calls {
         let outcome = carry_out(&*provider, &call);

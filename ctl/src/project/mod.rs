@@ -9,7 +9,7 @@ pub mod ports;
 pub mod steps;
 pub mod take_over;
 
-use crate::cluster::client::{Client, Roster, TimeLimits};
+use crate::cluster::client::{Client, Roster, TimeLimits, distinct};
 use crate::folder::context::{ClusterFile, Context, JOURNAL, Lock};
 use crate::folder::journal::{Journal, What};
 use crate::folder::programs::Program;
@@ -386,13 +386,7 @@ impl Project {
             if let Some(seen) = self.settled.as_ref().and_then(|s| s.provider.describe().ok()) {
                 known.extend(seen.into_iter().map(reached_at));
             }
-            let mut once: Vec<String> = Vec::new();
-            known.into_iter().for_each(|a| {
-                if !once.contains(&a) {
-                    once.push(a)
-                }
-            });
-            let client = Client::with_certificate(&identity, &once, &self.spawner)?.with_time_limits(TIME_LIMITS);
+            let client = Client::with_certificate(&identity, &distinct(known), &self.spawner)?.with_time_limits(TIME_LIMITS);
             let elsewhere = self.settled.as_ref().is_some_and(|site| site.cluster.is_elsewhere());
             self.client = Some(if elsewhere { client.called_from_outside() } else { client });
         }

@@ -33,7 +33,9 @@ impl Public {
             let Some((node, http)) = open else { return "not open yet".into() };
             let (host, path) = first.split_at(first.find('/').unwrap_or(first.len()));
             let port = if http.port() == 80 { String::new() } else { format!(":{}", http.port()) };
-            let of_node = || status.nodes.iter().find(|known| known.id == node.node).and_then(|known| known.address.rsplit_once(':'));
+            let advertised = || status.nodes.iter().find(|known| known.id == node.node).map(|known| &known.address);
+            let public = status.public_address.as_ref().or_else(|| status.public_node_addresses.get(&node.node));
+            let of_node = || public.or_else(advertised)?.rsplit_once(':');
             if let Some(https) = https.filter(|_| is_certified(host)) {
                 return format!("https://{host}{}{path}", if https.port() == 443 { String::new() } else { format!(":{}", https.port()) });
             }

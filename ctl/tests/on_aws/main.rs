@@ -50,15 +50,27 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         ids.len() == 3 && !ids.contains(&victim.id) && project.ready_managers() == 3
     });
 
-    // The leader's machine stops. The cluster's public address must move to the next leader, and the cluster must start the machine again.
-    assert_eq!(project.addresses()[0].instance.as_ref(), Some(&leader));
-    cloud.client().stop_instances(std::slice::from_ref(&leader)).expect("EC2 stops the instance");
-    project.until("the address leads to the new leader", SOON, || {
-        let at = project.addresses().remove(0).instance;
-        at.is_some() && at.as_ref() != Some(&leader) && at == project.leader()
-    });
+    // The machine with the cluster's public address stops. The address must move, and the cluster must start the machine again.
+    let holder = || project.addresses().remove(0).instance;
+    let first_holder = holder().expect("a machine has the address");
+    cloud.client().stop_instances(std::slice::from_ref(&first_holder)).expect("EC2 stops the instance");
+    project.until("the address leads to another machine", SOON, || holder().is_some_and(|at| at != first_holder));
     project.until("all three are back", SOON, || project.ready_managers() == 3);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "the instances must be repaired, not replaced");
+
+    // A drain moves the address away from the leader. When the drain has ended, the address stays where it is.
+    let leader = project.leader().expect("the status could be read");
+    let nodes = project.status().expect("the cluster answers")["nodes"].as_array().cloned().unwrap_or_default();
+    let name = nodes.iter().find(|node| node["instance"] == leader).and_then(|node| node["name"].as_str()).expect("the leader is a node");
+    project.ok(&["node", "drain", name]);
+    project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != leader));
+    let before = holder();
+    project.ok(&["node", "undrain", name]);
+    // An election does not move it either. Each new leader asks EC2 where the address is.
+    cloud.order("DELETE", "/log", "");
+    cloud.kill_daemon(&leader);
+    project.until("a new leader has looked", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
+    assert_eq!((holder(), cloud.seen("AssociateAddress").len()), (before, 0));
 
     // A port was opened by hand. `disco plan` shows that, and `disco apply` closes the port.
     let group = project.instances()[0].security_groups[0].clone();

@@ -40,3 +40,13 @@ pub fn owner(name: &str) -> Option<Project> {
         false => Project::parse(name.split_once("/./")?.0),
     }
 }
+
+/// A pushed image, as the status shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageView {
+    /// The full name.
+    pub name: String,
+    pub record: PushedImage,
+    /// The services that use the name.
+    pub used_by: Vec<String>,
+}

@@ -119,12 +119,32 @@ pub struct InstanceSeen {
     pub memory: Option<u64>,
 }
 
+/// Where the cluster's public address leads.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Attached {
+    /// The instance that has the address.
+    pub id: String,
+    /// The address with the nodes' port, `host:port`.
+    pub address: String,
+}
+
+/// The part of the status that is about the provider. Only the leader fills it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct ProviderView {
+    /// The parameters of future launches.
+    pub launch: BTreeMap<String, String>,
+    /// See [`Attached::address`].
+    pub cluster_address: Option<String>,
+    /// See [`InstanceSeen::public_address`].
+    pub node_addresses: BTreeMap<NodeId, String>,
+}
+
 /// The launch parameters that the logic knows. Only the provider's driver uses the others.
 pub mod parameter {
     /// Addresses of managers that the new node asks to join, separated by commas. The leader sets them when it decides on the launch.
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
     pub const SPOT: &str = "spot";
-    /// The provider's name of the public address that must lead to the leader.
+    /// The provider's name of the cluster's public address.
     pub const ADDRESS: &str = "address";
 }

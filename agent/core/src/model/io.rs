@@ -11,7 +11,7 @@ use super::{
     dns::DnsCall,
     ids::{MemberId, NodeId, OperationId, Ticket},
     ingress::IngressTable,
-    instance::InstanceSeen,
+    instance::{Attached, InstanceSeen},
     link::LinkTable,
     notice::Notice,
     project::Project,
@@ -219,6 +219,7 @@ pub enum Provided {
     },
     /// All instances of this cluster that the provider knows.
     Described(Vec<InstanceSeen>),
+    Attached(Attached),
     /// Start, stop or terminate was accepted.
     Done,
     /// The call failed. If `final_` is set, repeating the same call cannot help.
@@ -365,9 +366,9 @@ pub enum ProviderCall {
     Terminate {
         id: String,
     },
-    /// Moves the cluster's public address to this instance.
+    /// Moves the cluster's public address to the first of these instances, unless one of them has it.
     Attach {
-        id: String,
+        ids: Vec<String>,
         address: String,
     },
 }

@@ -10,8 +10,8 @@ use super::{
     digest::Digest,
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
-    image::PushedImage,
-    instance::InstanceRecord,
+    image::ImageView,
+    instance::{InstanceRecord, ProviderView},
     local_files::WantedFiles,
     node::{NodeRecord, Role, TaskUsers},
     open_port::OpenPort,
@@ -363,6 +363,7 @@ pub struct StatusView {
     pub managers: u32,
     pub nodes: Vec<NodeRecord>,
     pub instances: Vec<InstanceRecord>,
+    pub provider: ProviderView,
     pub events: Vec<Event>,
     pub term: u64,
     pub problems: Vec<String>,
@@ -385,16 +386,6 @@ pub struct StatusView {
     pub given_up_volumes: Vec<GivenUpVolume>,
     pub images: Vec<ImageView>,
     pub certificates: Vec<CertificateView>,
-}
-
-/// An image that a person has pushed.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ImageView {
-    /// The full name.
-    pub name: String,
-    pub record: PushedImage,
-    /// The services that use the name.
-    pub used_by: Vec<String>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]

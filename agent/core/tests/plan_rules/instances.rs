@@ -117,15 +117,3 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     play.now.mono += HANGS_AFTER_MS;
     assert_eq!(silent(&play), [""; 0]);
 }
-
-#[test]
-fn the_public_address_leads_to_the_leader() {
-    let mut play = play(&[(1, READY, Some(1))], &[1], &[]);
-    play.state.launch.insert(parameter::ADDRESS.into(), "eipalloc-1".into());
-    let attach = Decision::Call(Call::Attach { id: "i-1".into(), address: "eipalloc-1".into() });
-    assert!(play.decide().contains(&attach));
-    play.observed.attached(NOW.mono);
-    assert!(!play.decide().contains(&attach));
-    play.observed = Observed::new(NOW.mono);
-    assert!(play.decide().contains(&attach), "each leader moves the address to its own machine");
-}

@@ -1,5 +1,6 @@
 //! Tests the leader's plan. Each test describes a cluster briefly, and checks the plan's decisions for this cluster.
 
+mod address;
 mod images;
 mod instances;
 mod liveness;

@@ -3,7 +3,7 @@
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError};
 use crate::model::{
-    instance::{InstanceSeen, InstanceState},
+    instance::{Attached, InstanceSeen, InstanceState},
     query::LaunchRequest,
 };
 use std::{
@@ -94,7 +94,7 @@ impl Provider for HostsProvider {
         if self.host(id).is_err() { Ok(()) } else { unsupported("end machines") }
     }
 
-    fn attach(&self, _: &str, _: &str) -> Result<(), ProviderError> {
+    fn attach(&self, _: &[String], _: &str) -> Result<Attached, ProviderError> {
         unsupported("move addresses")
     }
 

@@ -13,7 +13,7 @@ use crate::{
     drivers::{probe, process::ProcessRecord, runner, syscall::SIGKILL},
     model::{
         ids::{ClusterId, OperationId},
-        instance::{InstanceSeen, InstanceState},
+        instance::{Attached, InstanceSeen, InstanceState},
         limits,
         node::PORT,
         query::LaunchRequest,
@@ -213,7 +213,7 @@ impl Provider for LocalProvider {
         self.instances.sweep(id)
     }
 
-    fn attach(&self, _: &str, _: &str) -> Result<(), ProviderError> {
+    fn attach(&self, _: &[String], _: &str) -> Result<Attached, ProviderError> {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "move an address" })
     }
 

@@ -16,7 +16,7 @@ pub use local::{LocalProvider, address_of};
 
 use crate::model::{
     ids::{ClusterId, OperationId},
-    instance::{InstanceSeen, InstanceState},
+    instance::{Attached, InstanceSeen, InstanceState},
     io::{Provided, ProviderCall},
     query::LaunchRequest,
 };
@@ -70,11 +70,11 @@ pub trait Provider: Send + Sync {
     /// The instance does not end.
     fn terminate(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Makes the cluster's public address point to this instance.
+    /// Moves the cluster's public address to the first of these instances, unless one of them has it.
     ///
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.
-    fn attach(&self, id: &str, address: &str) -> Result<(), ProviderError>;
+    fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
 
     /// Finds changes that others have made to the resources that launches use (`parameters`). Empty if there are none.
     ///
@@ -142,7 +142,7 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
         ProviderCall::Start { id } => done(provider.start(id)),
         ProviderCall::Stop { id } => done(provider.stop(id)),
         ProviderCall::Terminate { id } => done(provider.terminate(id)),
-        ProviderCall::Attach { id, address } => done(provider.attach(id, address)),
+        ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(Provided::Attached),
     };
     outcome.unwrap_or_else(|e| Provided::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
 }

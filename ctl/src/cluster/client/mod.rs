@@ -16,9 +16,10 @@ use crate::folder::context::{Context, Identity};
 use crate::terminal::message::Failure;
 use agent::drivers::pki::{Expected, Managers, NOT_A_MANAGER, Trust, UNKNOWN_ADMIN, UNKNOWN_MANAGER};
 use agent::drivers::wire::refusal::code_of;
-use agent::model::{ids::NodeId, limits};
+use agent::model::{ids::NodeId, instance::parameter, limits};
 use proto::v1::{self, disco_client::DiscoClient};
 use proto::{Channel, ChannelLimits, PEER_REJECTED_OUR_CERTIFICATE, Spawner, WE_REJECTED_PEER_CERTIFICATE, with_timeout};
+use std::collections::BTreeSet;
 use std::future::Future;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -157,6 +158,21 @@ impl Roster {
     }
 }
 
+/// The addresses in the same order, without empty and repeated ones.
+pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
+    let mut seen = BTreeSet::new();
+    addresses.into_iter().filter(|address| !address.is_empty() && seen.insert(address.clone())).collect()
+}
+
+/// Where a client outside of the provider's network reaches these managers. `None`: the leader does not know that of all of them.
+///
+/// The cluster's own address is in the list even if a worker has it now, because it is the only address that never changes.
+fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
+    let of_managers: Option<Vec<String>> = managers.iter().map(|id| status.public_node_addresses.get(&id.to_string()).cloned()).collect();
+    let lacks_own = status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
+    Some(distinct(of_managers.filter(|_| !lacks_own)?.into_iter().chain(status.public_address.clone())))
+}
+
 struct Endpoint {
     address: String,
     grpc: DiscoClient<Channel>,
@@ -234,7 +250,7 @@ impl Client {
         }
     }
 
-    /// From now on, the client ignores the addresses that nodes advertise. Only [`Client::reach`] changes the client's addresses.
+    /// From now on, the client ignores the addresses that nodes advertise, and uses the public ones that the provider reports.
     pub fn called_from_outside(mut self) -> Client {
         self.outside = true;
         self
@@ -264,6 +280,11 @@ impl Client {
         let managers = Roster::of(status);
         if managers.ids.is_empty() {
             return;
+        }
+        if self.outside
+            && let Some(addresses) = public_addresses(status, &managers.ids)
+        {
+            self.reach(&addresses);
         }
         if let Key::Certificate(_, known) = &self.key {
             known.replace(managers.ids);

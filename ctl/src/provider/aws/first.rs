@@ -110,7 +110,7 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
 }
 
 /// The address at which this machine reaches the first instance. While the cluster's public address points to that instance, it replaces
-/// the instance's own public address, which EC2 may still list. Once another node leads, the instance has its own address again.
+/// the instance's own public address, which EC2 may still list. When the address has moved on, the instance has its own again.
 fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
     if notes.parameters.contains_key(shared::ADDRESS) {
         let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;

@@ -15,7 +15,7 @@ mod prices;
 
 use notes::Notes;
 
-use crate::cluster::client::{Roster, TimeLimits};
+use crate::cluster::client::{Roster, TimeLimits, distinct};
 use crate::cluster::ready;
 use crate::folder::context::{ClusterFile, Context, read_small};
 use crate::folder::programs::Program;
@@ -118,7 +118,8 @@ impl Site for Aws {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
             node.is_some_and(|node| managers.ids.iter().any(|id| id.to_string() == node.id))
         };
-        Ok(project.seen()?.into_iter().filter(is_manager).map(reached_at).filter(|address| !address.is_empty()).collect())
+        let of_managers = project.seen()?.into_iter().filter(is_manager).map(reached_at);
+        Ok(distinct(of_managers.chain(status.public_address.clone())))
     }
 
     async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
@@ -424,8 +425,7 @@ fn error_text(error: &ProviderError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// `cluster.attach_ip()`: a public address that stays the same and points to the leader. Until there is a leader, it
-/// points to the first machine.
+/// `cluster.attach_ip()`: a public address that stays the same. It points to the first machine, until the leader moves it.
 fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);
@@ -441,7 +441,7 @@ fn attach(project: &mut Project) -> Result<String, Failure> {
     })?;
     if address.instance.is_none() {
         let first = project.first_instance()?;
-        aws.attach(&first.id, &address.allocation).map_err(failed("cannot attach the public address"))?;
+        aws.attach(&[first.id], &address.allocation).map_err(failed("cannot attach the public address"))?;
     }
     if !known {
         project.progress.line(format!("public address {} now points to the cluster", address.ip));

@@ -56,7 +56,7 @@ pub fn bill(wish: &MachineChoice, nodes: u32) -> String {
     let sum = machines.map_or("more than ".to_owned(), |_| "about ".to_owned());
     format!(
         "+ {nodes} x {kind}, {paid}: {shown}\n+ {nodes} x disk of {gib} GiB, encrypted: ${disks:.2} a month\n\
-         + {nodes} x public IPv4 address, one of which follows the leader: ${addresses:.2} a month\n\
+         + {nodes} x public IPv4 address, one of which is the cluster's own: ${addresses:.2} a month\n\
          + key pair, security group, role: free\n= {sum}${:.2} a month\n\
          \x20 prices of {AS_OF}, on demand, without traffic; Amazon's bill may differ\n",
         machines.unwrap_or(0.0) + disks + addresses

@@ -7,7 +7,7 @@ use super::{Call, CallKey, Decision, Found, PlanInput};
 use crate::model::{
     command::Command,
     ids::OperationId,
-    instance::{InstanceDesired, InstanceRecord, InstanceState, parameter},
+    instance::{InstanceDesired, InstanceRecord, InstanceState},
     limits::LAUNCH_RETRY_MAX_MS,
     node::NodeState,
     notice::Problem,
@@ -20,8 +20,6 @@ const DESCRIBE_ALERT_MS: u64 = 1_000;
 const DESCRIBE_URGENT_MS: u64 = 100;
 /// If a launch has no answer after this long, the provider's list of machines decides whether it succeeded.
 pub(super) const LAUNCH_SETTLES_AFTER_MS: u64 = 60_000;
-/// The leader attaches the public address again after this long, because a person may have moved it by hand.
-const ATTACH_AGAIN_MS: u64 = 300_000;
 /// Ask the provider more often while a node is silent for longer than this.
 const SUSPICIOUS_SILENCE_MS: u64 = 1_000;
 
@@ -31,9 +29,6 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         pursue_desired_state(input, instance, decisions);
     }
     end_strays(input, decisions);
-    if !input.state.destroying {
-        attach(input, decisions);
-    }
     describe(input, decisions);
 }
 
@@ -127,16 +122,6 @@ fn is_stray(input: &PlanInput, operation: &OperationId) -> bool {
 
 pub(super) fn billed_strays(input: &PlanInput) -> usize {
     input.observed.unaccounted().iter().filter(|operation| is_stray(input, operation)).count()
-}
-
-/// Moves the public address to the leader's machine: when its leadership begins, and again from time to time.
-fn attach(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let Some(address) = input.state.launch.get(parameter::ADDRESS).filter(|address| !address.is_empty()) else { return };
-    let due = input.observed.attached_at().is_none_or(|at| at + ATTACH_AGAIN_MS <= input.now.mono);
-    let own = input.state.instance_of(input.me).and_then(|i| i.id.clone());
-    if let Some(id) = own.filter(|_| due && input.observed.may_call(CallKey::Attach, input.now.mono)) {
-        decisions.push(Decision::Call(Call::Attach { id, address: address.clone() }));
-    }
 }
 
 fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {

@@ -3,6 +3,8 @@
 //! Every plan is derived again from the replicated state and this leader's observations, so a new leader continues where the last one
 //! stopped. The plan stores nothing itself. A decision exists only as a command in the log or as a call that is in progress.
 
+mod address;
+mod attachment;
 mod certificates;
 mod changes;
 mod copies;
@@ -28,6 +30,7 @@ mod upgrade;
 mod users;
 mod volumes;
 
+pub use address::provider_view;
 pub use certificates::{CertificateStep, order_failed, renewal_ms};
 pub use changes::changes;
 pub use members::can_change_role;
@@ -100,9 +103,9 @@ pub enum Call {
         operation: OperationId,
         id: String,
     },
-    /// Moves the public address to the leader's machine.
+    /// Moves the public address to the first of these machines, unless one of them has it.
     Attach {
-        id: String,
+        ids: Vec<String>,
         address: String,
     },
     /// Orders a node to take a seat in the Raft group.
@@ -173,6 +176,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     members::decide(input, &mut decisions);
     if input.has_provider {
         instances::decide(input, &mut decisions);
+        address::decide(input, &mut decisions);
         if !has_news {
             machines::decide(input, &mut decisions);
         }
@@ -200,6 +204,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     }
     reach::problems(input, &mut problems);
     instances::problems(input, &mut problems);
+    problems.extend(address::problem(input));
     problems.extend(minimum::problem(input).map(|text| Problem::new("min_nodes", text)));
     if let Some(rotation) = &input.state.rotation {
         let waits = input.state.ca_waits_for();

@@ -5,7 +5,7 @@
 
 use crate::{
     logic::{
-        plan::{dns_records::DnsRecords, reached::Reach, tries::Tries},
+        plan::{attachment::Attachment, dns_records::DnsRecords, reached::Reach, tries::Tries},
         state::State,
     },
     model::{
@@ -117,7 +117,7 @@ pub struct Observed {
     enlisted: BTreeSet<MemberId>,
     discharged: BTreeSet<MemberId>,
     described_at: Option<u64>,
-    attached_at: Option<u64>,
+    pub attachment: Attachment,
     /// The version of each service that is being rolled out, and since when this leader has seen it and no image is being fetched for it.
     rolling: BTreeMap<String, (u64, u64)>,
     /// Instances that the provider bills, but that had no live record in the state.
@@ -459,16 +459,6 @@ impl Observed {
 
     pub fn order_moved(&mut self, name: &str) {
         self.orders.remove(name);
-    }
-
-    /// The public address now points to this node.
-    pub fn attached(&mut self, now: u64) {
-        self.attached_at = Some(now);
-        self.succeeded(CallKey::Attach);
-    }
-
-    pub fn attached_at(&self) -> Option<u64> {
-        self.attached_at
     }
 
     pub fn described_at(&self) -> Option<u64> {

@@ -269,7 +269,7 @@ impl Replica {
             Call::Start { id, .. } => ProviderCall::Start { id: id.clone() },
             Call::Stop { id, .. } => ProviderCall::Stop { id: id.clone() },
             Call::Terminate { id, .. } => ProviderCall::Terminate { id: id.clone() },
-            Call::Attach { id, address } => ProviderCall::Attach { id: id.clone(), address: address.clone() },
+            Call::Attach { ids, address } => ProviderCall::Attach { ids: ids.clone(), address: address.clone() },
         };
         let Some(leading) = &mut self.leading else { return };
         let id = leading.observed.begin(call.key(), self.now.mono);
@@ -343,10 +343,16 @@ impl Replica {
                 found.problem.clear();
             }
             (CallKey::Stop(_), Provided::Done) => observed.back_off(key, now),
-            (CallKey::Attach, Provided::Done) => observed.attached(now),
+            (_, Provided::Attached(attached)) => {
+                observed.succeeded(key);
+                observed.attachment.succeeded(attached, now);
+            }
             (_, Provided::Done) => observed.succeeded(key),
             (key, Provided::Failed { why, final_ }) => {
                 observed.back_off(key, now);
+                if key == CallKey::Attach {
+                    observed.attachment.failed(why.clone());
+                }
                 if let CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) =
                     key
                 {

@@ -5,10 +5,11 @@ use crate::{
     logic::plan::{self, Unplaced},
     model::{
         ids::MemberId,
-        image::{PushedImage, owner},
+        image::{ImageView, PushedImage, owner},
+        instance::parameter,
         notice::Problem,
         project::Project,
-        query::{ImageView, MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View, VolumeView},
+        query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View, VolumeView},
         service::ServiceRecord,
         volume::VolumeRecord,
     },
@@ -117,6 +118,7 @@ impl Replica {
             managers: self.state.settings.managers,
             nodes: self.state.nodes.values().cloned().collect(),
             instances: self.state.instances.values().cloned().collect(),
+            provider: self.with_plan_input(plan::provider_view).unwrap_or_default(),
             events: events.iter().skip(events.len().saturating_sub(STATUS_EVENTS)).cloned().collect(),
             term: self.consensus.as_ref().map_or(0, |c| c.term()),
             problems: Vec::new(),
@@ -153,6 +155,7 @@ impl Replica {
         let own = self.state.services.values().filter(|service| project.owns(&service.name));
         let hosts: Vec<&str> = own.flat_map(|service| service.spec().public_hosts()).collect();
         status.certificates.retain(|certificate| hosts.contains(&certificate.name.as_str()));
+        status.provider.launch.retain(|name, _| name == parameter::ADDRESS);
         StatusView { instances: Vec::new(), ..status }
     }
 

@@ -17,7 +17,7 @@ pub use user_data::{section, user_data};
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};
 use crate::model::{
     ids::{ClusterId, OperationId},
-    instance::{InstanceSeen, InstanceState},
+    instance::{Attached, InstanceSeen, InstanceState},
     node::PORT,
     query::LaunchRequest,
 };
@@ -270,14 +270,18 @@ impl Provider for AwsProvider {
         }
     }
 
-    fn attach(&self, id: &str, allocation: &str) -> Result<(), ProviderError> {
+    fn attach(&self, ids: &[String], allocation: &str) -> Result<Attached, ProviderError> {
         let looked = self.client.describe_addresses(&[self.cluster_filter()]).map_err(|e| aws_error("look for the public address", e))?;
         let found = looked.into_iter().find(|found| found.allocation == allocation);
-        match found {
-            None => Err(ProviderError::Answer { what: format!("the cluster's public address {allocation} does not exist any more") }),
-            Some(found) if found.instance.as_deref() == Some(id) => Ok(()),
-            Some(_) => self.client.associate_address(allocation, id).map(drop).map_err(|e| aws_error("move the public address", e)),
+        let gone = || ProviderError::Answer { what: format!("the cluster's public address {allocation} does not exist any more") };
+        let found = found.ok_or_else(gone)?;
+        let address = address(Some(found.public));
+        if let Some(id) = found.instance.filter(|id| ids.contains(id)) {
+            return Ok(Attached { id, address });
         }
+        let id = ids.first().ok_or_else(|| ProviderError::Answer { what: "no instance can take the public address".into() })?;
+        self.client.associate_address(allocation, id).map_err(|e| aws_error("move the public address", e))?;
+        Ok(Attached { id: id.clone(), address })
     }
 
     fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {

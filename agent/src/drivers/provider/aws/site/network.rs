@@ -13,7 +13,7 @@ pub(super) const SSH: u16 = 22;
 const CALLER: &str = "https://checkip.amazonaws.com/";
 const ASK_MAX: Duration = Duration::from_secs(10);
 
-/// The public address, which points to the leader.
+/// The cluster's public address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PublicAddress {
     /// EC2's id of the address.

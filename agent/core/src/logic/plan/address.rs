@@ -1,0 +1,61 @@
+//! Keeps the cluster's public address on a ready node that takes visitors.
+//!
+//! Moving the address ends all connections to it. So it stays on its machine while that machine is suitable, whichever node leads. The
+//! plan only lists the suitable machines. The provider knows which machine has the address, and moves it if that machine is not in the list.
+
+use super::{Call, CallKey, Decision, PlanInput};
+use crate::model::{
+    instance::{InstanceDesired, InstanceState, ProviderView, parameter},
+    node::{NodeRecord, NodeState},
+    notice::Problem,
+};
+
+pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let Some(address) = input.state.launch.get(parameter::ADDRESS).filter(|address| !address.is_empty()) else { return };
+    if input.state.destroying || !input.observed.may_call(CallKey::Attach, input.now.mono) {
+        return;
+    }
+    let ids = suitable_machines(input);
+    if !ids.is_empty() && !input.observed.attachment.is_among(&ids, input.now.mono) {
+        decisions.push(Decision::Call(Call::Attach { ids, address: address.clone() }));
+    }
+}
+
+/// The machines that may have the address, the best one first.
+///
+/// Nodes that take visitors come before the others. Among them, managers come before workers, because `disco` uses the address, too, and
+/// talks only to managers.
+fn suitable_machines(input: &PlanInput) -> Vec<String> {
+    let state = input.state;
+    let ranked = |node: &NodeRecord| {
+        let machine = state.instance_of(node.id)?;
+        let runs = machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
+        let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
+        let rank = (!state.serves_public_names(node.id), node.state == NodeState::Draining, node.member.is_none());
+        // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard.
+        let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
+        Some((rank, order, machine.id.clone().filter(|_| is_usable)?))
+    };
+    let mut all: Vec<_> = state.nodes.values().filter_map(ranked).collect();
+    all.sort_unstable();
+    let best = all.first().map(|(rank, ..)| *rank);
+    all.into_iter().filter(|(rank, ..)| Some(*rank) == best).map(|(.., id)| id).collect()
+}
+
+pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
+    let why = input.observed.attachment.failure()?;
+    Some(Problem::new("public address", format!("the cluster's public address may not lead to a node: {why}")))
+}
+
+/// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.
+pub fn provider_view(input: &PlanInput) -> ProviderView {
+    let public = |node: &NodeRecord| {
+        let found = input.observed.found(input.state.instance_of(node.id)?.operation)?;
+        Some((node.id, found.public_address.clone().filter(|address| !address.is_empty())?))
+    };
+    ProviderView {
+        launch: input.state.launch.clone(),
+        cluster_address: input.observed.attachment.address().map(str::to_owned),
+        node_addresses: input.state.nodes.values().filter_map(public).collect(),
+    }
+}
