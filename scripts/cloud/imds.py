@@ -18,6 +18,11 @@ class Imds:
         """`issue()` returns new credentials of the role as (key, secret, token, expires). `facts` maps paths to the texts to answer."""
         self.role, self.issue, self.facts = role, issue, facts
         self.lock, self.tokens, self.issued, self.refused = threading.Lock(), {}, 0, 0
+        self.keys = []
+
+    def add_key(self, user, key):
+        """Lists a key of EC2 Instance Connect for 60 seconds."""
+        self.keys.append((f"/latest/meta-data/managed-ssh-keys/active-keys/{user}/", key, time.monotonic() + 60))
 
     def respond(self, method, path, headers, _body):
         reply = self.token(headers) if path == "/latest/api/token" else self.read(method, path, headers)
@@ -50,6 +55,8 @@ class Imds:
             given = {"Code": "Success", "LastUpdated": stamp(time.time()), "Type": "AWS-HMAC", "AccessKeyId": key,
                      "SecretAccessKey": secret, "Token": token, "Expiration": stamp(expires)}
             return Reply(200, {"Content-Type": "text/plain"}, json.dumps(given, indent=2).encode())
+        if keys := [key + "\n" for at, key, until in self.keys if at == path and until > time.monotonic()]:
+            return Reply(200, {"Content-Type": "text/plain"}, "".join(keys).encode())
         if path in self.facts:
             return Reply(200, {"Content-Type": "text/plain"}, self.facts[path].encode())
         return Reply(404, {}, b"")

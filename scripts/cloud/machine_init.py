@@ -99,6 +99,17 @@ def authorize(user, keys):
         shutil.chown(path, user, user)
 
 
+def instance_connect(metadata):
+    """Makes sshd accept the keys in the metadata service, like the package ec2-instance-connect. Returns the lines for sshd_config."""
+    if not metadata:
+        return []
+    write("/etc/ssh/sent-keys", f"""#!/bin/sh
+token=$(curl -sf -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 5' {metadata}/latest/api/token)
+curl -sf -H "X-aws-ec2-metadata-token: $token" "{metadata}/latest/meta-data/managed-ssh-keys/active-keys/$1/" || true
+""", 0o755)
+    return ["AuthorizedKeysCommand /etc/ssh/sent-keys %u", "AuthorizedKeysCommandUser root", f"SetEnv AWS_EC2_METADATA_SERVICE_ENDPOINT={metadata}"]
+
+
 def provision(settings):
     """Prepares the disk at the first start: the files of an image, and what cloud-init adds before sshd starts."""
     user = settings["user"]
@@ -124,7 +135,8 @@ def provision(settings):
     write("/etc/hosts", f"127.0.0.1 localhost\n{settings['address']} {settings['name']}\n")
     write("/etc/ssh/sshd_config", "\n".join([
         "Port 22", f"ListenAddress {settings['address']}", "HostKey /etc/ssh/ssh_host_ed25519_key", "PasswordAuthentication no",
-        "KbdInteractiveAuthentication no", "UsePAM no", "PrintMotd no", "Subsystem sftp /usr/lib/openssh/sftp-server", "",
+        "KbdInteractiveAuthentication no", "UsePAM no", "PrintMotd no", "Subsystem sftp /usr/lib/openssh/sftp-server",
+        *instance_connect(settings.get("environment", {}).get("AWS_EC2_METADATA_SERVICE_ENDPOINT")), "",
     ]))
     write("/etc/pam.d/sudo", "auth required pam_permit.so\naccount required pam_permit.so\nsession required pam_permit.so\n")
     write("/etc/pam.d/doas", "auth required pam_permit.so\naccount required pam_permit.so\nsession required pam_permit.so\n")

@@ -64,6 +64,7 @@ class Machines:
         self.sweep()
         self.folder = pathlib.Path(tempfile.mkdtemp(prefix=f"{FOLDERS}{os.getpid()}-", dir="/var/tmp"))
         self.all, self.ending, self.mapped, self.forwarders, self.keys, self.proxy = {}, [], {}, {}, {}, None
+        self.metadata = {}
 
     def sweep(self):
         """Removes machines that are left because their test cloud was killed."""
@@ -98,6 +99,10 @@ class Machines:
                     self.ending.append(self.all.pop(id))
                     self.ending[-1].order("remove")
 
+    def key_sent(self, sent):
+        """Called for SendSSHPublicKey of EC2 Instance Connect."""
+        self.metadata[sent["InstanceId"]].add_key(sent["InstanceOSUser"], sent["SSHPublicKey"])
+
     def imported(self, name, material):
         self.keys[name] = base64.b64decode(material).decode()
 
@@ -110,7 +115,8 @@ class Machines:
         user_data = base64.b64decode(request.form.get("UserData", ""))
         facts = {"/latest/meta-data/instance-id": id, "/latest/meta-data/local-ipv4": address, "/latest/user-data": user_data.decode(),
                  "/latest/meta-data/placement/region": request.region}
-        at = imds.start((f"{self.network}.0.1", 0), imds.Imds(role, lambda: self.issue(role), facts))
+        self.metadata[id] = imds.Imds(role, lambda: self.issue(role), facts)
+        at = imds.start((f"{self.network}.0.1", 0), self.metadata[id])
         arguments = ["--user", "ubuntu", "--environment", f"AWS_EC2_METADATA_SERVICE_ENDPOINT=http://{at}"]
         if key := self.keys.get(request.form.get("KeyName")):
             (folder / "key.pub").write_text(key)

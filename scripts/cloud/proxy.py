@@ -81,7 +81,7 @@ class Request:
     def __init__(self, method, path, headers, body):
         self.method, self.path, self.headers, self.body = method, path, headers, body
         self.form = dict(urllib.parse.parse_qsl(body.decode(), keep_blank_values=True))
-        self.action = self.form.get("Action", "")
+        self.action = self.form.get("Action") or headers.get("X-Amz-Target", "").rpartition(".")[2]
         authorization = headers.get("Authorization", "")
         part = lambda name: authorization.partition(name + "=")[2].partition(",")[0]
         self.scope = (part("Credential").split("/") + [""] * 5)[:5]
@@ -104,7 +104,8 @@ class Faults:
     # lose_request, lose_reply: the connection ends without an answer; the request was not carried out, or it was.
     # slow, late: the answer comes after `seconds`; the request is carried out at the end of this time, or at its beginning.
     # refuse: the request is refused with `code` and the HTTP status `status` (400 by default), and changes nothing.
-    KINDS = ("throttle", "error_before", "error_after", "lose_request", "lose_reply", "slow", "refuse", "late")
+    # pretend: the answer is an empty JSON object with the status 200, but the request changes nothing.
+    KINDS = ("throttle", "error_before", "error_after", "lose_request", "lose_reply", "slow", "refuse", "late", "pretend")
 
     def __init__(self):
         self.lock, self.list = threading.Lock(), []
@@ -152,7 +153,7 @@ class Proxy:
                  "headers": {name.lower(): value for name, value in request.headers.items()}, "status": None, "fault": None}
         with self.lock:
             self.log.append(entry)
-        before = self.faults.take(request.action, ("throttle", "error_before", "lose_request", "slow", "refuse"))
+        before = self.faults.take(request.action, ("throttle", "error_before", "lose_request", "slow", "refuse", "pretend"))
         entry["fault"] = before and before["kind"]
         match entry["fault"]:
             case "lose_request":
@@ -161,6 +162,8 @@ class Proxy:
                 reply = refusal(503, "RequestLimitExceeded", "Request limit exceeded.")
             case "refuse":
                 reply = refusal(before.get("status", 400), before["code"], before.get("message", "No."))
+            case "pretend":
+                reply = Reply(200, {"Content-Type": "application/json"}, b"{}")
             case "error_before":
                 reply = refusal(500, "InternalError", "An internal error has occurred")
             case "slow":
@@ -183,6 +186,11 @@ class Proxy:
     def carry_out(self, request):
         if expired := self.check_clock(request):
             return expired
+        if request.service == "ec2-instance-connect":
+            reply = self.forward(request)
+            if reply.status == 200 and self.machines:
+                self.machines.key_sent(json.loads(request.body))
+            return reply
         if request.service != "ec2":
             return self.forward(self.loosened(request))
         self.region = request.region

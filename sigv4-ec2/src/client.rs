@@ -45,6 +45,7 @@ struct Shared {
     region: String,
     ec2: Endpoint,
     iam: Endpoint,
+    instance_connect: Endpoint,
     route53: Endpoint,
     source: Box<dyn Source>,
     cached: Mutex<Option<Credentials>>,
@@ -128,10 +129,11 @@ impl Builder {
         }
         let variable = |service| self.environment.endpoint(service).map(str::to_owned);
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
+        let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
         // The variable has the name that Amazon's own tools use.
         let route53 = variable("ROUTE_53");
-        for url in [&ec2, &iam, &route53].into_iter().flatten() {
+        for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
             if !host.is_some_and(|host| !host.is_empty() && !host.starts_with('/')) {
                 return Err(setting(format!("endpoint `{url}`"), "it must begin with http:// or https:// and name a host"));
@@ -151,6 +153,7 @@ impl Builder {
             agent,
             ec2: endpoint::ec2(&self.region, ec2.as_deref()),
             iam: endpoint::iam(&self.region, iam.as_deref()),
+            instance_connect: endpoint::instance_connect(&self.region, instance_connect.as_deref()),
             route53: endpoint::route53(route53.as_deref()),
             region: self.region,
             source,
@@ -280,6 +283,17 @@ impl Client {
         read(root.child(&format!("{action}Result")).unwrap_or(root))
     }
 
+    /// Sends a request to EC2 Instance Connect and ignores the content of the answer. `body`: JSON.
+    pub(crate) fn tell_instance_connect(&self, action: &'static str, body: &str) -> Result<(), Error> {
+        if self.dry_run {
+            return Err(Error::Parameter { action, reason: "EC2 Instance Connect has no dry run".to_owned() });
+        }
+        let (endpoint, target) = (&self.shared.instance_connect, format!("AWSEC2InstanceConnectService.{action}"));
+        let headers = [("content-type", "application/x-amz-json-1.1"), ("x-amz-target", &target)];
+        let message = Message { action, method: "POST", url: &endpoint.url, headers: &headers, body: body.as_bytes() };
+        self.call(endpoint, &message, Idempotency::Idempotent, self.deadline()).map(drop)
+    }
+
     /// Sends a request to Route 53 and reads the answer. `path`: what follows the service's address. `body`: XML.
     pub(crate) fn ask_xml<V>(
         &self,
@@ -292,7 +306,7 @@ impl Client {
     ) -> Result<V, Error> {
         let endpoint = &self.shared.route53;
         let url = format!("{}/{path}", endpoint.url.trim_end_matches('/'));
-        let message = Message { action, method, url: &url, content_type: "text/xml", body: body.as_bytes() };
+        let message = Message { action, method, url: &url, headers: &[("content-type", "text/xml")], body: body.as_bytes() };
         let text = self.call(endpoint, &message, repeat, self.deadline())?;
         read(Element::root(action, &reply::parse(action, &text)?))
     }
@@ -354,10 +368,10 @@ impl Client {
     }
 
     fn attempt(&self, endpoint: &Endpoint, message: &Message<'_>) -> Result<String, Failed> {
-        let Message { action, method, url, content_type, body } = *message;
+        let Message { action, method, url, headers, body } = *message;
         let at = self.now();
         let credentials = self.credentials(at).map_err(|source| Error::Credentials { action, source })?;
-        let request = Request { method, url, headers: &[("content-type", content_type)], body };
+        let request = Request { method, url, headers, body };
         let scope = Scope { region: &endpoint.region, service: endpoint.service, at };
         let signed = sign(&request, &credentials, &scope, Style::default()).map_err(|source| Error::Sign { action, source })?;
         let answer = http::send(&self.shared.agent, message, &signed)?;
@@ -414,15 +428,18 @@ fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
 }
 
 /// Reads `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other answer, the error contains the HTTP status. Route 53 puts
-/// the reasons against a change into `<Messages>`.
+/// the reasons against a change into `<Messages>`. EC2 Instance Connect answers in JSON, with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));
     let error = root.and_then(|root| root.at(&["Errors", "Error"]).or_else(|| root.child("Error")));
     let text = |name| error.and_then(|error| error.text(name));
-    let code = text("Code").map_or_else(|| ErrorCode::Other(format!("HTTP {}", answer.status)), ErrorCode::parse);
+    let json: serde_json::Value = serde_json::from_str(&answer.text).unwrap_or_default();
+    let code = text("Code").or_else(|| json["__type"].as_str()?.rsplit('#').next());
+    let code = code.map_or_else(|| ErrorCode::Other(format!("HTTP {}", answer.status)), ErrorCode::parse);
     let reason = || root?.at(&["Messages", "Message"])?.own_text();
-    let message = error::shortened(credentials.hide_in(text("Message").or_else(reason).unwrap_or_default()));
+    let message = text("Message").or_else(reason).or(json["Message"].as_str()).or(json["message"].as_str());
+    let message = error::shortened(credentials.hide_in(message.unwrap_or_default()));
     let request_id = root.and_then(|root| root.string("RequestID").or_else(|| root.string("RequestId"))).map(error::shortened);
     Error::Api { action, status: answer.status, code, message, request_id }
 }

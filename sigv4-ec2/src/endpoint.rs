@@ -10,7 +10,7 @@ pub(crate) struct Endpoint {
     pub(crate) url: String,
     /// The region in the signature. It may differ from the chosen one: IAM has one region for each partition.
     pub(crate) region: String,
-    /// `ec2`, `iam` or `route53`.
+    /// For example `ec2` or `iam`.
     pub(crate) service: &'static str,
 }
 
@@ -51,6 +51,12 @@ impl Partition {
 pub(crate) fn ec2(region: &str, custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(|| format!("https://ec2.{region}.{}/", Partition::of(region).domain), with_path);
     Endpoint { url, region: region.to_owned(), service: "ec2" }
+}
+
+pub(crate) fn instance_connect(region: &str, custom: Option<&str>) -> Endpoint {
+    let service = "ec2-instance-connect";
+    let url = custom.map_or_else(|| format!("https://{service}.{region}.{}/", Partition::of(region).domain), with_path);
+    Endpoint { url, region: region.to_owned(), service }
 }
 
 pub(crate) fn iam(region: &str, custom: Option<&str>) -> Endpoint {

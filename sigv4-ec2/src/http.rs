@@ -25,14 +25,15 @@ pub(crate) struct Message<'a> {
     pub(crate) method: &'static str,
     /// The whole address.
     pub(crate) url: &'a str,
-    pub(crate) content_type: &'static str,
+    /// The signature covers all of them.
+    pub(crate) headers: &'a [(&'a str, &'a str)],
     pub(crate) body: &'a [u8],
 }
 
 impl<'a> Message<'a> {
     /// Posts a form.
     pub(crate) fn form(endpoint: &'a Endpoint, form: &'a Form) -> Message<'a> {
-        Message { action: form.action(), method: "POST", url: &endpoint.url, content_type: FORM, body: form.as_bytes() }
+        Message { action: form.action(), method: "POST", url: &endpoint.url, headers: &[("content-type", FORM)], body: form.as_bytes() }
     }
 }
 
@@ -84,12 +85,15 @@ pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent,
 
 /// Sends a signed request.
 pub(crate) fn send(agent: &Agent, message: &Message<'_>, signed: &Signed) -> Result<Answer, Error> {
-    let Message { action, method, url, content_type, body } = *message;
+    let Message { action, method, url, headers, body } = *message;
     let to_error = |source: ureq::Error| match source {
         ureq::Error::BodyExceedsLimit(limit) => Error::reply(action, format!("it is longer than {limit} bytes")),
         source => Error::Transport { action, endpoint: url.to_owned(), unsent: is_unsent(&source), source: Box::new(source) },
     };
-    let mut request = Request::builder().method(method).uri(url).header("content-type", content_type);
+    let mut request = Request::builder().method(method).uri(url);
+    for (name, value) in headers {
+        request = request.header(*name, *value);
+    }
     for (name, value) in &signed.headers {
         request = request.header(name, value);
     }

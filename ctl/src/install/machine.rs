@@ -269,6 +269,11 @@ impl Machine {
         SocketForward::open(self.session.clone(), command, home).await
     }
 
+    /// Runs a short script as the user who has logged in. Returns its standard output.
+    pub async fn as_user(&self, what: &str, script: &str) -> Result<String, SshError> {
+        self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
+    }
+
     /// Runs a script that is too long for a command line.
     async fn as_root_by_stdin(&self, what: &str, script: String, limit: Duration) -> Result<String, SshError> {
         let shell = match self.root {

@@ -11,7 +11,7 @@ use crate::cluster::stack_secrets::set_secrets;
 use crate::folder::modules;
 use crate::folder::modules::Modules;
 use crate::project::Project as Folder;
-use crate::project::{ports, take_over};
+use crate::project::ports;
 use crate::terminal::message::Failure;
 use agent::model::project::Project;
 use proto::v1::{self, project_write::Change};
@@ -26,7 +26,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
     // This folder has taken over the cluster, which runs the services of the lost folder. A person must see the difference before `disco`
     // replaces them.
-    if runs_modules && pushed.is_none() && folder.settled()?.journal.has_done(take_over::STEP) {
+    if runs_modules && pushed.is_none() && folder.has_taken_over() {
         folder.progress.line(
             "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it",
         );

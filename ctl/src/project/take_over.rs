@@ -92,6 +92,11 @@ impl Project {
         self.settle(id, cluster, journal)
     }
 
+    /// Whether another folder has made this folder's cluster.
+    pub fn has_taken_over(&self) -> bool {
+        self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
+    }
+
     /// Tells the person who else may administer the cluster. Call this when the folder has a certificate.
     pub fn tell_of_others(&self) {
         self.progress.line(

@@ -5,6 +5,7 @@ mod cloud;
 mod killed;
 mod launches;
 mod links;
+mod lost;
 #[path = "../../../agent/tests/certificates/pebble.rs"]
 #[allow(dead_code, reason = "this test makes other namespaces")]
 mod pebble;

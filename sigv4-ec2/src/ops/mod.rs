@@ -1,6 +1,7 @@
 //! The operations, with one file for each kind of resource.
 
 pub(crate) mod addresses;
+pub(crate) mod connect;
 pub(crate) mod dns;
 pub(crate) mod groups;
 pub(crate) mod iam;

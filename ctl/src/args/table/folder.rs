@@ -62,7 +62,7 @@ workers and a disco.toml for the machine image (docs/membership.md).",
         about: "Runs init() and bootstrap(cluster) of client.js, then sends cluster.js and the modules that it imports to the cluster, and
 waits until all declared services run. Run it again to continue after an interruption,
 or to start the stopped instances after a reboot.
-If the machines in client.js belong to a cluster that another folder has made, it asks whether this folder shall take that cluster over.
+If another folder has made the cluster (on the same hosts, or with the same name in the AWS account), it offers to take it over.
 Without a terminal, --yes is not enough for this: add --take-over with the cluster's id.",
         parse: |w| Ok(Command::Bootstrap { yes: w.switch("yes"), take_over: w.value("take-over").map(str::to_owned) }),
     },

@@ -29,12 +29,28 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     };
     project.begin(STEP)?;
     let installed = if project.client()?.is_none() { install(project, &group).await } else { Ok(()) };
-    // Close the port even if the installation failed. The step is complete only when the port is closed.
-    let closed = close(project, &group);
-    if let (Err(_), Err(open)) = (&installed, &closed) {
+    // The step is complete only when the port is closed.
+    let outcome = close_after(project, &group, installed);
+    project.end(STEP, outcome, |()| String::new())
+}
+
+/// Opens port 22 to this machine. If its own address cannot be found out, opens it to all addresses that may reach the nodes. Returns the
+/// addresses as text. `purpose`: what happens while the port is open.
+pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
+    let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
+    aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
+    let from = from.join(", ");
+    project.progress.line(format!("port 22 is open to {from} while {purpose}"));
+    Ok(from)
+}
+
+/// Closes port 22, even if the work that needed it has failed. Returns the first error.
+pub fn close_after(project: &mut Project, group: &str, work: Result<(), Failure>) -> Result<(), Failure> {
+    let closed = close(project, group);
+    if let (Err(_), Err(open)) = (&work, &closed) {
         project.progress.line(open.in_one_line());
     }
-    project.end(STEP, installed.and(closed), |()| String::new())
+    work.and(closed)
 }
 
 fn close(project: &mut Project, group: &str) -> Result<(), Failure> {
@@ -57,11 +73,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let aws = provider(project)?;
     let notes = Notes::read(&project.context)?;
     let first = first_instance(project, &notes)?;
-    // Open the port only to this machine. If its own address cannot be found out, open it to all addresses that may reach the nodes.
-    let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(&aws, &notes))?;
-    aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
-    let from = from.join(", ");
-    project.progress.line(format!("port 22 is open to {from} while the first node is installed"));
+    let from = open(project, &aws, &notes, group, "the first node is installed")?;
     let address = reached(&aws, &notes, &first)?;
     let target = target(&notes, address.clone());
     let shown = target.shown();

@@ -5,13 +5,16 @@
 //! leader launches all later machines.
 //!
 //! `notes` is what the folder stores, `changes` compares AWS with what should be there, `first` installs the first machine, and `end`
-//! removes everything. `end` also checks that the credentials are those of the cluster's account.
+//! removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access to
+//! a cluster whose folder is lost.
 
 mod changes;
 mod end;
 mod first;
+mod login;
 mod notes;
 mod prices;
+mod take_over;
 
 use notes::Notes;
 
@@ -67,7 +70,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
     move |error| {
         let failure = Failure::error(what).caused_by(&error);
         let denied = matches!(&error, ProviderError::Cloud { source, .. } if source.code().is_some_and(|code| code.is_denied()));
-        if denied { failure.hint("README.md has the policy that the account needs") } else { failure }
+        if denied { failure.hint("docs/aws.md has the policy that the account needs") } else { failure }
     }
 }
 
@@ -105,6 +108,7 @@ impl Site for Aws {
             before.write(&project.context)?;
             return Err(failure);
         }
+        take_over::if_needed(project).await?;
         first::close_after_cut(project)
     }
 
@@ -185,7 +189,7 @@ impl Site for Aws {
     }
 
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        if !context.file(notes::FILE).exists() {
+        if !context.file(notes::FILE).exists() || Notes::read(context)?.taking_over {
             return Ok(None);
         }
         let notes = Notes::change(context, |notes| {
@@ -206,6 +210,10 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 
 /// `cluster.set_key_pair({ private, public })`: `private` is a file, `public` a file or the text of the key.
 fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+    // Only the installation of the first machine needs the key, which may be lost together with the folder.
+    if project.has_taken_over() {
+        return Ok(());
+    }
     let key = project.context.private_key(private)?;
     let line = match public.starts_with("ssh-") {
         true => public.to_owned(),

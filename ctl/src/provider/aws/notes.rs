@@ -61,6 +61,9 @@ pub struct Notes {
     /// EC2 had no spot capacity for the first machine, so it was launched on demand. Later machines ask for spot capacity again.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub first_on_demand: bool,
+    /// This folder has begun to take over a cluster, and does not know its launch parameters yet.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub taking_over: bool,
     /// `disco destroy` has ended every machine and released every address. What may be left costs nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,

@@ -8,6 +8,7 @@ mod delete_all;
 mod drift;
 mod identity;
 mod network;
+mod same_name;
 
 pub use drift::{drift, repair};
 pub use network::PortChanges;

@@ -1,0 +1,65 @@
+//! Logs in to a machine for which this folder has no private key and knows no host key. Both sides prove themselves through AWS.
+//!
+//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. It logs in with the first key. The
+//! second one is a challenge: the machine must read it from its metadata service and return it. An attacker between `disco` and the machine
+//! never sees the second key. The attacker cannot log in to read it either, because a login's signature is valid for one SSH session only
+//! (RFC 4252, 7).
+
+use super::{failed, host};
+use crate::folder::context::{Context, replace_file};
+use crate::install::error::SshError;
+use crate::install::host_key::HostKey;
+use crate::install::machine::Machine;
+use crate::install::target::{Keys, Target};
+use crate::install::trust::Trust;
+use crate::project::reached_at;
+use crate::terminal::message::Failure;
+use agent::drivers::provider::AwsProvider;
+use agent::model::instance::InstanceSeen;
+use std::time::Duration;
+
+/// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still boot.
+const ANSWER_MAX: Duration = Duration::from_secs(90);
+/// The file in `.disco/` that holds the private key during the login.
+const KEY_FILE: &str = "login.key";
+
+/// Prints the keys that EC2 Instance Connect has sent for the current user.
+const SENT_KEYS: &str = r#"at=${AWS_EC2_METADATA_SERVICE_ENDPOINT:-http://169.254.169.254}/latest
+ask() { curl --silent --show-error --fail --noproxy '*' --max-time 5 "$@"; }
+token=$(ask -X PUT -H 'X-aws-ec2-metadata-token-ttl-seconds: 60' "$at/api/token") &&
+ask -H "X-aws-ec2-metadata-token: $token" "$at/meta-data/managed-ssh-keys/active-keys/$(id -un)/""#;
+
+/// # Errors
+/// AWS or the machine refuses the key, or another machine answers at the instance's address.
+pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &InstanceSeen) -> Result<Machine, Failure> {
+    let cannot = format!("cannot log in to instance {}", instance.id);
+    let user = aws.user_of(&instance.id).map_err(failed(&cannot))?;
+    let address = host(&reached_at(instance.clone())).to_owned();
+    let target =
+        Target { host: address, port: 22, user: user.into(), trust: Trust::Given(Vec::new()), keys: Keys::default(), through: None };
+    let host_key = match Machine::connect(target.clone(), ANSWER_MAX).await {
+        Err(SshError::UnknownKey { shown, .. }) => shown,
+        Err(error) => return Err(error.failure(cannot)),
+        Ok(_) => unreachable!("an empty list accepts no host key"),
+    };
+
+    let (key, challenge) = (HostKey::new(), HostKey::new().public);
+    for public in [&challenge, &key.public] {
+        aws.send_key(&instance.id, user, public).map_err(failed(&cannot))?;
+    }
+    let path = context.file(KEY_FILE);
+    replace_file(&path, key.private.as_bytes(), 0o600)
+        .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
+    // Some images lack EC2 Instance Connect. They accept the key of their launch, which the person may still have.
+    let keys = Keys { usual: [vec![path.clone()], Keys::usual_files()].concat(), only_files: true, ..Keys::of_this_user(None) };
+    let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, Duration::ZERO).await;
+    // Best effort: the key is useless after a minute.
+    let _ = std::fs::remove_file(path);
+    let machine = machine.map_err(|e| e.failure(&cannot))?;
+
+    let sent = machine.as_user("read the keys that AWS has sent", SENT_KEYS).await.map_err(|e| e.failure(&cannot))?;
+    if !sent.contains(challenge.trim()) {
+        return Err(Failure::negative(cannot).because(format!("{} cannot prove that it is this instance", machine.shown())));
+    }
+    Ok(machine)
+}

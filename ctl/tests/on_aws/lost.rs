@@ -1,0 +1,39 @@
+//! The project folder and the SSH key of a cluster are lost.
+
+use crate::cloud::{Cloud, Project};
+use serde_json::Value;
+
+#[test]
+fn the_owner_of_the_account_takes_the_cluster_over() {
+    let cloud = Cloud::start();
+    let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
+    lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
+    lost.ok(&["bootstrap", "--yes"]);
+    lost.ok(&["kv", "set", "kept", "yes"]);
+    let id = lost.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id").to_owned();
+
+    let said = project.refused(&["bootstrap", "--yes"]);
+    assert!(said.contains(&format!("disco bootstrap --yes --take-over {id}")), "{said}");
+    let said = project.refused(&["bootstrap", "--yes", "--take-over", "0000000000000007"]);
+    assert!(said.contains(&format!("it has {id}")), "{said}");
+
+    // The challenge does not reach the machine, so the machine knows as little as an attacker at its address would.
+    cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "pretend"}"#);
+    let said = project.refused(&["bootstrap", "--yes", "--take-over", &id]);
+    assert!(said.contains("cannot prove that it is this instance"), "{said}");
+    assert!(!project.ssh_is_open_to_all() && !project.disco_folder().join("admin.crt").exists());
+    assert_eq!(cloud.instances().len(), 1, "a refused takeover launches nothing");
+
+    // The next bootstrap continues. It runs all steps of client.js, as it does if the cluster is not healthy.
+    project.write("client.js", &project.read("client.js").replace("await cluster.healthy()", "false").replace("scale(3)", "scale(2)"));
+    let said = project.ok(&["bootstrap", "--yes"]);
+    assert!(said.contains("the cluster keeps its services") && !project.ssh_is_open_to_all(), "{said}");
+    assert_eq!((project.ready(), project.resource_counts()), (2, [2, 1, 1, 1]), "{said}");
+    assert_eq!(project.command(&["kv", "get", "kept"]).output().expect("disco starts").stdout, b"yes\n");
+    let parameters = |of: &Project| serde_json::from_str::<Value>(&of.read(".disco/aws.json")).expect("JSON")["parameters"].take();
+    assert_eq!(parameters(&project), parameters(&lost));
+    assert!(cloud.seen("StopInstances").is_empty());
+
+    project.ok(&["destroy", "--yes"]);
+    assert_eq!(lost.resource_counts(), [0; 4]);
+}
