@@ -1,4 +1,4 @@
-//! Generates Rust code from `disco.proto`. This needs no `protoc`: protox parses the file, and tonic-prost-build writes the code.
+//! Generates Rust code from the files in `proto/`. This needs no `protoc`: protox parses them, and tonic-prost-build writes the code.
 //!
 //! Also writes a list of the streaming methods. A call that does not stream needs a deadline, and a stream must not have one, but both look
 //! the same in HTTP.
@@ -25,5 +25,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     let out = PathBuf::from(env::var_os("OUT_DIR").ok_or("cargo sets OUT_DIR for build scripts")?);
     fs::write(out.join("streaming.rs"), streaming)?;
     tonic_prost_build::configure().build_transport(false).skip_debug(WITH_SECRETS).compile_fds(files)?;
+    let health = protox::compile(["proto/health.proto"], ["proto"])?;
+    tonic_prost_build::configure().build_transport(false).build_client(false).compile_fds(health)?;
     Ok(())
 }

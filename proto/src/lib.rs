@@ -43,6 +43,12 @@ pub mod v1 {
     tonic::include_proto!("disco.v1");
 }
 
+/// Generated from `proto/health.proto`. Only `disco metrics` serves it.
+#[allow(missing_docs, clippy::all)]
+pub mod health {
+    tonic::include_proto!("grpc.health.v1");
+}
+
 /// Paths of the methods that stream in at least one direction.
 const STREAMING: &[&str] = include!(concat!(env!("OUT_DIR"), "/streaming.rs"));
 

@@ -13,20 +13,40 @@ use std::sync::Arc;
 const CANNOT: &str = "cannot read the metrics";
 const KIND: &str = "text/plain; version=0.0.4; charset=utf-8";
 
-pub async fn run(mut session: ClusterSession, spawner: &Spawner, listen: Option<SocketAddr>) -> Result<Exit, Failure> {
+pub async fn run(
+    mut session: ClusterSession,
+    spawner: &Spawner,
+    listen: Option<SocketAddr>,
+    health: Option<SocketAddr>,
+) -> Result<Exit, Failure> {
     if session.out.json {
         let failure = Failure::error("`disco metrics` prints Prometheus text, not JSON");
         return Err(failure.hint("`disco status --json` and `disco top --json` have the same numbers"));
     }
     let (status, usage) = session.look().await.map_err(|error| error.failure(CANNOT))?;
-    let Some(address) = listen else {
+    if listen.is_none() && health.is_none() {
         session.out.data(metrics::text(&status, &usage))?;
         return Ok(Exit::Done);
+    }
+    let open = |address, shown: fn(SocketAddr) -> String| {
+        let listener = web::listen(address)?;
+        session.out.say(format!("{}; Ctrl-C ends this", shown(listener.get_ref().local_addr().unwrap_or(address))));
+        Ok::<_, Failure>(listener)
     };
-    let listener = web::listen(address).map_err(|failure| failure.inside("cannot serve the metrics"))?;
-    let address = listener.get_ref().local_addr().unwrap_or(address);
-    session.out.say(format!("the metrics are at http://{address}/metrics; Ctrl-C ends this"));
-    web::serve(listener, spawner, Arc::new(Metrics(Mutex::new(session)))).await;
+    let listen = listen.map(|address| open(address, |at| format!("the metrics are at http://{at}/metrics"))).transpose()?;
+    let health = health.map(|address| open(address, |at| format!("grpc.health.v1 is at {at}"))).transpose()?;
+    let site = Arc::new(Metrics(Mutex::new(session)));
+    let metrics = async {
+        if let Some(listener) = listen {
+            web::serve(listener, spawner, site.clone()).await;
+        }
+    };
+    let health = async {
+        if let Some(listener) = health {
+            super::health::serve(listener, spawner, &site.0).await;
+        }
+    };
+    futures_lite::future::zip(metrics, health).await;
     Ok(Exit::Done)
 }
 

@@ -13,6 +13,7 @@ pub mod eval;
 pub mod events;
 pub mod exec;
 pub mod forward;
+mod health;
 pub mod image;
 mod import;
 pub mod init;
@@ -75,7 +76,7 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Logs(wanted) => logs::run(session()?, wanted).await,
         Command::Link(command) => link::run(session()?, command).await,
         Command::Top => top::run(session()?).await,
-        Command::Metrics { listen } => metrics::run(session()?, spawner, listen).await,
+        Command::Metrics { listen, health } => metrics::run(session()?, spawner, listen, health).await,
         Command::Ui { port, open } => ui::run(session()?, spawner, port, open).await,
         Command::Copy { from, to } => copy::run(session()?, &from, &to).await,
         Command::Forward { service, port, local } => forward::run(session()?, spawner, &service, port, local).await,

@@ -63,7 +63,7 @@ fn to_json(status: &v1::Status, public: &Public) -> Value {
     document
 }
 
-fn healthy(status: &v1::Status) -> bool {
+pub fn healthy(status: &v1::Status) -> bool {
     // A machine that is being launched, started or ended is not a problem, but the cluster has not reached its desired state yet.
     let as_wanted = |instance: &v1::Instance| instance.state == instance.desired;
     status.leader.is_some() && status.problems.is_empty() && status.instances.iter().all(as_wanted)

@@ -5,6 +5,7 @@ mod browser;
 mod common;
 mod docs;
 mod exec;
+mod health;
 mod jobs;
 mod notices;
 mod tasks;

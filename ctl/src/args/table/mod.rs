@@ -97,6 +97,7 @@ pub enum Command {
     /// `listen`: serve the metrics at this address.
     Metrics {
         listen: Option<SocketAddr>,
+        health: Option<SocketAddr>,
     },
     /// `port`: 0 for any free one. `open`: open a browser.
     Ui {

@@ -23,7 +23,10 @@ machine, and only programs that know the printed address can read it. Nothing on
     Spec {
         words: &["metrics"],
         operands: &[],
-        flags: &[valued("listen", "ADDRESS", "serve the metrics until Ctrl-C, for example at 127.0.0.1:9464")],
+        flags: &[
+            valued("listen", "ADDRESS", "serve the metrics until Ctrl-C, for example at 127.0.0.1:9464"),
+            valued("health", "ADDRESS", "answer gRPC health checks (grpc.health.v1, without TLS) until Ctrl-C"),
+        ],
         summary: "print the cluster's metrics for Prometheus",
         about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Everybody who reaches the address can read them, too.",
         parse: metrics,
@@ -31,14 +34,17 @@ machine, and only programs that know the printed address can read it. Nothing on
 ];
 
 fn metrics(words: &ParsedArguments) -> Result<Command, Failure> {
-    let listen = words.value("listen").map(|text| {
+    let address = |text: &str| {
         let wrong = || {
             Failure::error(format!("`{text}` is no address with a port"))
                 .hint("write it like 127.0.0.1:9464, or 0.0.0.0:9464 for all networks")
         };
         text.parse().map_err(|_| wrong())
-    });
-    Ok(Command::Metrics { listen: listen.transpose()? })
+    };
+    Ok(Command::Metrics {
+        listen: words.value("listen").map(address).transpose()?,
+        health: words.value("health").map(address).transpose()?,
+    })
 }
 
 #[cfg(test)]
@@ -51,8 +57,9 @@ mod tests {
         each_line_means([
             ("ui", Command::Ui { port: 0, open: true }),
             ("ui --port 8080 --no-open", Command::Ui { port: 8080, open: false }),
-            ("metrics", Command::Metrics { listen: None }),
-            ("metrics --listen 127.0.0.1:9464", Command::Metrics { listen: Some(([127, 0, 0, 1], 9464).into()) }),
+            ("metrics", Command::Metrics { listen: None, health: None }),
+            ("metrics --listen 127.0.0.1:9464", Command::Metrics { listen: Some(([127, 0, 0, 1], 9464).into()), health: None }),
+            ("metrics --health 127.0.0.1:9465", Command::Metrics { listen: None, health: Some(([127, 0, 0, 1], 9465).into()) }),
         ]);
         for wrong in [["ui", "--port", "70000"], ["metrics", "--listen", "9464"]] {
             assert!(crate::args::parse(wrong.map(std::ffi::OsString::from).into_iter()).is_err(), "{wrong:?}");
