@@ -213,7 +213,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     };
     assert!(count("a killed task", &kill) <= VISITORS);
     assert_eq!(count("a drain", &|_| drop(project.ok(&["node", "drain", "n3"]))), 0);
-    project.ok(&["node", "undrain", "n3"]);
+    project.ok(&["node", "drain", "--off", "n3"]);
     project.ok(&["service", "restart", "hello"]);
     // Without its program, the node stays dead.
     let program = project.instance_at(host).join("discod");

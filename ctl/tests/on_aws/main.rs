@@ -66,7 +66,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.ok(&["node", "drain", name]);
     project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != leader));
     let before = holder();
-    project.ok(&["node", "undrain", name]);
+    project.ok(&["node", "drain", "--off", name]);
     // An election does not move it either. Each new leader asks EC2 where the address is.
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&leader);

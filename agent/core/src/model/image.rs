@@ -1,7 +1,7 @@
 //! Images that people push to the cluster (`disco image push`), so that no registry is needed.
 
 use super::{digest::Digest, project::Project};
-use alloc::{format, string::String};
+use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// A pushed image in the replicated state, which stores it under its full name. Every manager has its files.
