@@ -1,6 +1,6 @@
 //! Plain TCP connections for `scripts/bench links`: a server, and clients that send much, connect often, or stay silent.
 //!
-//! The same programs are at both ends of Disco's links and of HAProxy, so that the two can be compared.
+//! The benchmark uses this server and these clients for both Disco's links and HAProxy, so that the results can be compared.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -100,7 +100,7 @@ pub fn hold(address: &str, count: usize) -> io::Result<Vec<TcpStream>> {
     (0..count).map(|_| silent(address)).collect()
 }
 
-/// A connection on which one request was answered, so that it reaches the server.
+/// Opens a connection and waits for one echo, which proves that the connection reaches the server.
 fn silent(address: &str) -> io::Result<TcpStream> {
     let mut stream = connect(address)?;
     stream.write_all(&[ECHO, 1])?;

@@ -1,7 +1,7 @@
 //! What an earlier pass over the same folders found, so that the next pass reads changed files only.
 //!
-//! The last copy is in the repository. The passes of one copy leave their lists of files in a local file: while services are paused,
-//! nothing may wait for the network.
+//! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
+//! that the next pass needs no network while services are paused.
 
 use crate::{
     Error,
@@ -27,7 +27,7 @@ pub enum Before {
     Draft(u64),
 }
 
-/// The lists of files of one pass. Each is followed by the offsets of the lists of its folders.
+/// The lists of files of one pass. Each folder's list is followed by offsets that point to its subfolders' lists.
 pub struct Draft {
     file: BufWriter<File>,
     length: u64,

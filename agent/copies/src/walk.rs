@@ -29,7 +29,7 @@ use std::{
 pub const DEPTH_MAX: usize = 256;
 /// The most files in one folder: their list must fit into memory.
 const FILES_MAX: usize = 150_000;
-/// The most bytes of a file's names and values of extended attributes: the kernel's own limits.
+/// The kernel's size limit for extended attributes. It applies to a file's list of attribute names, and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
 
 pub struct Walk<'r, 'p> {
@@ -40,8 +40,8 @@ pub struct Walk<'r, 'p> {
     /// The draft to which [`Before::Draft`] refers.
     pub old_draft: Option<&'r File>,
     pub draft: Draft,
-    /// The earlier pass began then. A file that changed later is read again even if its times are those that the earlier pass saw: the
-    /// first write to a mapped page changes a file's times, later writes do so only after the page was written to the disk.
+    /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
+    /// Timestamps can miss writes to a memory-mapped page: only the first write updates them, until the page is flushed to disk.
     pub since: Time,
     /// Whether this is the first pass. Later ones must cut files as the first one did, because its chunks are stored.
     pub is_first: bool,
@@ -227,7 +227,8 @@ impl List {
         List { json: br#"{"nodes":["#.to_vec(), folders: Vec::new() }
     }
 
-    /// Adds a file. `path`: for the message if the list becomes too long, because files have very many chunks.
+    /// Adds a file. Fails if the list becomes too long, which can happen when files have very many chunks. `path` is only for the error
+    /// message.
     fn push(&mut self, node: &Node, path: &Path) -> Result<(), Error> {
         if self.json.last() == Some(&b'}') {
             self.json.push(b',');

@@ -23,7 +23,7 @@ const TOP: &str = "/sys/fs/cgroup";
 const PLAN: Plan = Plan { connections: 64, requests_per_second: 200, one_write_in: 4, value_bytes: 64, seconds: 20 };
 
 /// How many of the plan's 4,000 requests the node must answer. To reach this number, the node has to accept more connections again as soon
-/// as memory is free. With a limit of 15 MB a node does not reach it.
+/// as memory is free. With a limit of 15 MB instead of 16 MB, the node answers too few requests.
 const ANSWERED_MIN: u64 = 1_800;
 
 /// A script that never ends and keeps allocating memory: it would use far more than the limit allows.

@@ -40,7 +40,7 @@ impl Environment {
         self.values.get(name).map(String::as_str)
     }
 
-    /// The custom address of `EC2` or `IAM`.
+    /// The custom address of a service like `EC2`.
     pub(crate) fn endpoint(&self, service: &str) -> Option<&str> {
         if self.value("AWS_IGNORE_CONFIGURED_ENDPOINT_URLS").is_some_and(|value| value.eq_ignore_ascii_case("true")) {
             return None;

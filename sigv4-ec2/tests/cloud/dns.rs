@@ -7,7 +7,8 @@ fn set(name: &str, kind: &str, values: &[&str]) -> RecordSet {
     RecordSet { name: name.into(), kind: kind.into(), ttl: 30, values: values.iter().map(|value| (*value).to_owned()).collect() }
 }
 
-/// Moto takes the query of a GET request for its body, and then refuses every signature. So it does not check them while this value lives.
+/// Turns off moto's signature checks until this value is dropped. moto mistakes the query of a GET request for the body, and so refuses
+/// valid signatures.
 struct Unchecked(String);
 
 impl Unchecked {

@@ -12,8 +12,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Changes random rows. Its small cache makes SQLite write pages before the transaction ends, so the database alone is never sound for
-/// long.
+/// Changes random rows. The small cache makes SQLite write pages before the transaction ends, so the database file is usually inconsistent
+/// without its journal.
 const WRITER: &str = r"
 import os, random, sqlite3, sys
 base = sqlite3.connect(sys.argv[1], isolation_level=None)
@@ -99,7 +99,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
         assert_eq!(attempt(round, true), "ok", "round {round}");
     }
     let paused = started.elapsed();
-    // If this never breaks one, the part above proves nothing.
+    // At least one copy made without a pause must be broken. Otherwise the loop above does not prove that the pause helps.
     let broken = (20..60).find(|round| attempt(*round, false) != "ok").expect("40 copies without a pause are all sound");
     println!("20 copies in {paused:?}; copy {} without a pause was broken, after {:?}", broken - 19, started.elapsed());
 }

@@ -16,7 +16,7 @@ use disco_core::model::{
 };
 use std::rc::Rc;
 
-/// More clients than a cluster remembered when only their number counted (`CLIENTS_MAX_BEFORE`).
+/// More than `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before kind 6.
 const CROWD: u64 = 300;
 /// Long enough for all answers, but shorter than the time for which the waiting client repeats its write.
 const TAKES_MS: u64 = 1_500;

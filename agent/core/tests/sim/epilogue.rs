@@ -39,8 +39,8 @@ enum Ending {
 
 impl Ending {
     fn draw(world: &mut World) -> Ending {
-        // If an update is blocked, the result is unknown: the update may have timed out by the next leader's clock, or it may replace tasks
-        // while they do not run.
+        // If an update is blocked, the result of an ending cannot be predicted. A new leader has a different clock and may decide that the
+        // update has timed out. The update may also replace tasks that the ending has stopped.
         let calm = world.options.services && world.workload.blocked == 0;
         if world.options.ending_is_loss {
             return Ending::MajorityLost;
@@ -56,8 +56,8 @@ impl Ending {
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),
             3 if world.options.services => Ending::TooFew(BelowMin::Pause),
-            // After this ending, another node leads. By the clock of this node, an update may have timed out, so this ending needs a
-            // history without services.
+            // After this ending, another node leads. The new leader has a different clock and may decide that an update has timed out. So
+            // this ending needs a history without services.
             4 if !world.options.services => Ending::Promotion,
             5 => Ending::MajorityLost,
             _ => Ending::Nothing,
@@ -80,7 +80,7 @@ pub fn play_in(world: &mut World) {
 
 /// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and no task may move to another node.
 fn an_agent_is_away(world: &mut World) {
-    // If there is one machine too many, it is the leader's own machine, which ends as soon as another node leads.
+    // Skip this ending if there is a surplus machine. That machine is the leader's, and a change of the leader would end it.
     if world.leader().and_then(|leader| world.replica(leader)).is_none_or(|r| r.state().nodes.len() != world.workload.target as usize) {
         return;
     }

@@ -113,7 +113,7 @@ impl Engine {
     /// project's services with its own.
     ///
     /// # Errors
-    /// cluster.js exports another `project` than it was applied to, or one that is not a string.
+    /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
     pub fn check_project(&mut self) -> Result<(), Trouble> {
         let (Some(home), Some(exports)) = (self.bridge.home.clone(), &self.exports) else { return Ok(()) };
         let exported = exports.get(js_string!("project"), &mut self.context).map_err(|e| describe(e, &mut self.context))?;
