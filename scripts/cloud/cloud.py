@@ -80,10 +80,11 @@ def allow(*actions):
 
 
 def policy(names_role=False):
-    """The policy in README.md, with the resource `*` instead of names, because moto checks permissions only for `*`."""
+    """The policy in docs/aws.md, without conditions and names of resources, because moto checks permissions only for `*`."""
     document = json.loads((HERE / "policy.json").read_text())
     for statement in document["Statement"]:
         statement["Resource"] = "*"
+        statement.pop("Condition", None)
         if names_role and statement["Sid"] == "OnlyWithARole":
             statement["Action"] = ["iam:PassRole"]
     return json.dumps(document)

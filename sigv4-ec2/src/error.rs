@@ -198,6 +198,8 @@ codes! {
     UnauthorizedOperation = "UnauthorizedOperation",
     /// Like `UnauthorizedOperation`, from IAM.
     AccessDenied = "AccessDenied",
+    /// Like `UnauthorizedOperation`, from EC2 Instance Connect.
+    AccessDeniedException = "AccessDeniedException",
     /// The account must first subscribe to a service or accept its terms.
     OptInRequired = "OptInRequired",
     /// A dry run succeeded: the real call would have been allowed.
@@ -334,7 +336,7 @@ impl ErrorCode {
     pub fn is_denied(&self) -> bool {
         use ErrorCode::{AccessDenied, AuthFailure, InvalidClientTokenId, OptInRequired, SignatureDoesNotMatch, UnauthorizedOperation};
         let known = matches!(self, AuthFailure | InvalidClientTokenId | SignatureDoesNotMatch | UnauthorizedOperation | AccessDenied);
-        known || *self == OptInRequired
+        known || matches!(self, OptInRequired | ErrorCode::AccessDeniedException)
     }
 
     /// Whether a wrong clock may be the cause. There are also other possible causes.

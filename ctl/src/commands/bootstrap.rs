@@ -54,6 +54,9 @@ async fn work(context: &Context, ops: &Ops) -> Result<(), Failure> {
     {
         let mut project = ops.project().await;
         site_of(&options.provider)?.pick_up(&mut project, &options).await?;
+        if project.skips_steps {
+            return Ok(());
+        }
         project.kind()?.revive(&mut project).await?;
     }
     script.call("bootstrap", ops).await?;

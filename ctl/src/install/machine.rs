@@ -58,6 +58,14 @@ pub struct Found {
     pub stranger: Option<String>,
 }
 
+/// What a node has of the cluster's keys.
+pub struct ClusterKeys {
+    /// The certificates of the CAs that it trusts, as PEM.
+    pub trusted: String,
+    /// It has the keyring.
+    pub is_manager: bool,
+}
+
 /// What an installation changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Installed {
@@ -235,6 +243,12 @@ impl Machine {
             unit::UNIT
         );
         Ok(self.as_root("start the node", &command, Vec::new(), QUICK).await?.trim() == "started")
+    }
+
+    pub async fn cluster_keys(&self) -> Result<ClusterKeys, SshError> {
+        let command = format!("cd {} && if [ -f keyring ]; then echo manager; fi && head -c 16384 ca.crt", unit::DATA_DIR);
+        let text = self.as_node("read the cluster's certificate", &command, "", Vec::new(), QUICK).await?;
+        Ok(ClusterKeys { is_manager: text.starts_with("manager\n"), trusted: text.trim_start_matches("manager\n").to_owned() })
     }
 
     /// The text of the node's configuration.

@@ -44,6 +44,8 @@ pub struct Project {
     pub settled: Option<Settled>,
     /// What the person has agreed to on the command line.
     pub consent: Consent,
+    /// Set by a takeover of machines that `scale()` could end: `disco bootstrap` then runs no step of client.js, which may be a new file.
+    pub skips_steps: bool,
     sites: Sites,
     /// Opened by the first call of [`Project::client`].
     client: Option<Client>,
@@ -199,6 +201,7 @@ impl Project {
             progress: Progress::new(out),
             settled: None,
             consent: Consent::default(),
+            skips_steps: false,
             sites,
             client: None,
             lock,

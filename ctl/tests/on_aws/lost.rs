@@ -16,15 +16,18 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(said.contains(&format!("disco bootstrap --yes --take-over {id}")), "{said}");
     let said = project.refused(&["bootstrap", "--yes", "--take-over", "0000000000000007"]);
     assert!(said.contains(&format!("it has {id}")), "{said}");
+    assert!(!project.disco_folder().exists(), "the person can still choose another name");
 
     // The challenge does not reach the machine, so the machine knows as little as an attacker at its address would.
     cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "pretend"}"#);
     let said = project.refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("cannot prove that it is this instance"), "{said}");
     assert!(!project.ssh_is_open_to_all() && !project.disco_folder().join("admin.crt").exists());
-    assert_eq!(cloud.instances().len(), 1, "a refused takeover launches nothing");
+    assert!(project.refused(&["destroy", "--yes"]).contains("ends no machine"));
+    project.ok(&["bootstrap", "--yes"]);
+    assert_eq!((project.ready(), cloud.instances().len()), (1, 1), "a takeover launches nothing, although client.js wants three nodes");
 
-    // The next bootstrap continues. It runs all steps of client.js, as it does if the cluster is not healthy.
+    // The next bootstrap runs all steps of client.js, as it does if the cluster is not healthy.
     project.write("client.js", &project.read("client.js").replace("await cluster.healthy()", "false").replace("scale(3)", "scale(2)"));
     let said = project.ok(&["bootstrap", "--yes"]);
     assert!(said.contains("the cluster keeps its services") && !project.ssh_is_open_to_all(), "{said}");
@@ -33,6 +36,11 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     let parameters = |of: &Project| serde_json::from_str::<Value>(&of.read(".disco/aws.json")).expect("JSON")["parameters"].take();
     assert_eq!(parameters(&project), parameters(&lost));
     assert!(cloud.seen("StopInstances").is_empty());
+
+    // The machines disagree about the CA, as they do if a hijacked one poses as a manager.
+    cloud.prints(&project.instances()[0].id, "echo other >/var/lib/disco/ca.crt");
+    let said = Project::new(&cloud).refused(&["bootstrap", "--yes", "--take-over", &id]);
+    assert!(said.contains("does not trust the CA of"), "{said}");
 
     project.ok(&["destroy", "--yes"]);
     assert_eq!(lost.resource_counts(), [0; 4]);

@@ -59,17 +59,17 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("all three are back", SOON, || project.ready_managers() == 3);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "the instances must be repaired, not replaced");
 
-    // A drain moves the address away from the leader. When the drain has ended, the address stays where it is.
-    let leader = project.leader().expect("the status could be read");
+    // A drain moves the address too. When the drain has ended, the address stays where it is.
+    let drained = holder().expect("a machine has the address");
     let nodes = project.status().expect("the cluster answers")["nodes"].as_array().cloned().unwrap_or_default();
-    let name = nodes.iter().find(|node| node["instance"] == leader).and_then(|node| node["name"].as_str()).expect("the leader is a node");
+    let name = nodes.iter().find(|node| node["instance"] == drained).and_then(|node| node["name"].as_str()).expect("the machine is a node");
     project.ok(&["node", "drain", name]);
-    project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != leader));
+    project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != drained));
     let before = holder();
     project.ok(&["node", "drain", "--off", name]);
     // An election does not move it either. Each new leader asks EC2 where the address is.
     cloud.order("DELETE", "/log", "");
-    cloud.kill_daemon(&leader);
+    cloud.kill_daemon(&project.leader().expect("the status could be read"));
     project.until("a new leader has looked", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
     assert_eq!((holder(), cloud.seen("AssociateAddress").len()), (before, 0));
 

@@ -3,7 +3,7 @@
 use std::{collections::BTreeMap, env, fmt};
 
 /// All variables that this crate reads.
-const NAMES: [&str; 17] = [
+const NAMES: &[&str] = &[
     "AWS_ACCESS_KEY_ID",
     "AWS_SECRET_ACCESS_KEY",
     "AWS_SESSION_TOKEN",
@@ -14,6 +14,7 @@ const NAMES: [&str; 17] = [
     "AWS_SHARED_CREDENTIALS_FILE",
     "AWS_ENDPOINT_URL",
     "AWS_ENDPOINT_URL_EC2",
+    "AWS_ENDPOINT_URL_EC2_INSTANCE_CONNECT",
     "AWS_ENDPOINT_URL_IAM",
     "AWS_ENDPOINT_URL_ROUTE_53",
     "AWS_IGNORE_CONFIGURED_ENDPOINT_URLS",

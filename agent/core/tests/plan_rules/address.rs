@@ -25,6 +25,7 @@ fn the_address_moves_only_if_another_node_is_more_suitable() {
         (&[], &[(3, Lost)], ""),
         (&[], &[(2, Lost)], "i-1 i-3"),
         (&[], &[(2, Draining)], "i-1 i-3"),
+        (&[], &[(1, Draining), (2, Draining), (3, Draining)], ""),
         (&[2, 3], &[], ""),
         (&[2], &[(2, Draining)], ""),
         (&[3, 4], &[], "i-3"),

@@ -260,7 +260,7 @@ impl World {
             ProviderCall::Start { id } => self.start_instance(&id),
             ProviderCall::Stop { id } => self.stop_instance(&id),
             // The simulation does not use the public address.
-            ProviderCall::Attach { .. } => Provided::Done,
+            ProviderCall::Attach { .. } => unreachable!("simulated clusters have no public address"),
             ProviderCall::Terminate { id } => {
                 self.check_has_no_seat(&id);
                 self.terminate_instance(&id)

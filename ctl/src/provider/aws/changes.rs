@@ -25,7 +25,7 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
 
 /// Earlier releases gave the role more rights than it needs.
 fn limit_role(aws: &AwsProvider, notes: &Notes) -> Result<(), ProviderError> {
-    let is_ours = notes.role.is_none() && notes.parameters.contains_key(parameter::INSTANCE_PROFILE);
+    let is_ours = notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE);
     if is_ours { aws.limit_role(&notes.parameters) } else { Ok(()) }
 }
 

@@ -1,4 +1,4 @@
-//! Installs a node on the first machine over SSH. Port 22 is open only for this.
+//! Installs a node on the first machine over SSH. Port 22 is closed again afterwards.
 
 use super::{Notes, failed, host, provider};
 use crate::install::machine::Machine;

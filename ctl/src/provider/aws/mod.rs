@@ -97,7 +97,7 @@ impl Site for Aws {
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
     /// With wrong credentials, the options from client.js are not kept.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
-        let before = Notes::read(&project.context)?;
+        let (before, is_first_run) = (Notes::read(&project.context)?, project.settled.is_none());
         project.take_options(options)?;
         if Notes::read(&project.context)?.ended {
             return Err(
@@ -108,7 +108,7 @@ impl Site for Aws {
             before.write(&project.context)?;
             return Err(failure);
         }
-        take_over::if_needed(project).await?;
+        take_over::if_needed(project, is_first_run).await?;
         first::close_after_cut(project)
     }
 
@@ -116,7 +116,8 @@ impl Site for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones.
+    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones sooner than
+    /// the leader does.
     fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceSeen| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
@@ -156,6 +157,7 @@ impl Site for Aws {
     }
 
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
+        take_over::check_has_access(project)?;
         end::check_is_visible(project).await
     }
 

@@ -64,6 +64,9 @@ pub struct Notes {
     /// This folder has begun to take over a cluster, and does not know its launch parameters yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub taking_over: bool,
+    /// The parameters have come from the cluster, not from client.js. So they must not become the permissions of the nodes' role.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub keeps_role: bool,
     /// `disco destroy` has ended every machine and released every address. What may be left costs nothing.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,
@@ -133,8 +136,9 @@ impl Notes {
                 _ => "the default network".to_owned(),
             };
             let (was, is) = (shown(&known.vpc, known_subnet), shown(&options.vpc, options.subnet.as_ref()));
-            return Err(Failure::error(format!("this folder's cluster is in {was}, but client.js says {is}"))
-                .hint("a cluster cannot change its network; end it first with `disco destroy`"));
+            return Err(Failure::error(format!("this folder's cluster is in {was}, but client.js says {is}")).hint(
+                "a cluster cannot change its network; write its `vpc` and `subnet` in client.js, or neither for the default network",
+            ));
         }
         let AwsOptions { region, endpoint, profile, role, vpc, subnet, allow } = options;
         Notes::change(context, |notes| {

@@ -4,32 +4,56 @@
 //! is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster that exists.
 
 use super::{Notes, callers, failed, first, login, provider, start};
+use crate::folder::context::ClusterFile;
 use crate::project::take_over::Stranger;
 use crate::project::{Project, admission, reached_at};
 use crate::terminal::message::Failure;
+use crate::terminal::text::plain;
 use agent::drivers::provider::{AwsProvider, aws::parameter};
 use agent::model::ids::ClusterId;
-use agent::model::instance::{InstanceSeen, InstanceState};
+use agent::model::instance::InstanceState;
+use std::time::Duration;
+
+/// The time limit of one request for a certificate.
+const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
 /// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name in client.js. Continues a takeover
-/// that was interrupted.
+/// that was interrupted. `is_first_run`: the folder had no journal before this command.
 ///
 /// # Errors
 /// The person does not agree, or no manager issues a certificate.
-pub async fn if_needed(project: &mut Project) -> Result<(), Failure> {
+pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
     let notes = Notes::read(&project.context)?;
-    if !project.has_taken_over() {
-        let is_new = notes.made().is_empty() && !notes.parameters.contains_key(parameter::KEY_NAME);
-        let Some(id) = (if is_new { find(project)? } else { None }) else { return Ok(()) };
-        let stranger = Stranger { id, name: None, machines: format!("machines in {} are nodes", notes.region) };
-        let cluster = project.agree_to_take_over(&stranger).await;
-        let cluster = cluster.map_err(|failure| failure.because("a second cluster in this region needs another name in client.js"))?;
-        Notes::change(&project.context, |notes| notes.taking_over = true)?;
-        project.take_over(cluster)?;
-    } else if !notes.taking_over {
-        return Ok(());
+    if project.has_taken_over() {
+        return if notes.taking_over { finish(project).await } else { Ok(()) };
     }
+    if !notes.made().is_empty() || notes.parameters.contains_key(parameter::KEY_NAME) {
+        let refused = Failure::negative("this folder has a cluster of its own").hint("use `--take-over` in a new folder");
+        return if project.consent.take_over.is_some() { Err(refused) } else { Ok(()) };
+    }
+    let offered = offer(project, &notes.region).await;
+    // If this run has chosen the cluster's id, forget it, so that the person can choose another name or region.
+    let cluster = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_first_run)))?;
+    Notes::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
+    let Some(cluster) = cluster else { return Ok(()) };
+    project.take_over(cluster)?;
     finish(project).await
+}
+
+/// The cluster that the person has agreed to take over. `None`: the account has none with this name.
+async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
+    let Some(id) = find(project)? else { return Ok(None) };
+    let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
+    agreed.map(Some).map_err(|failure| failure.because("a second cluster in this region needs another name in client.js"))
+}
+
+/// Refuses `disco destroy` after a failed takeover: the person may only want to clean up the folder.
+pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
+    if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
+        return Err(Failure::negative("this folder has not finished taking the cluster over, so it ends no machine")
+            .hint("`disco bootstrap` continues the takeover; to give it up, remove .disco"));
+    }
+    Ok(())
 }
 
 /// The cluster to offer: the one that `--take-over` names, or the only one with this name.
@@ -61,6 +85,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
     first::close_after(project, &group.id, admitted)?;
 
+    project.kind()?.revive(project).await?;
     let status = project.status_if_any().await?.expect("the folder has a certificate");
     project.remember(&status)?;
     if status.launch.is_empty() {
@@ -69,33 +94,59 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
             .hint("run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` works already"));
     }
     Notes::change(&project.context, |notes| {
-        notes.parameters = status.launch.into_iter().collect();
+        notes.parameters = status.launch.clone().into_iter().collect();
+        // A thief of the lost folder may have changed the parameters. These three decide where credentials go and which rules `disco` edits.
+        notes.parameters.remove(parameter::ENDPOINT);
+        notes.parameters.extend(notes.endpoint.clone().map(|endpoint| (parameter::ENDPOINT.to_owned(), endpoint)));
+        notes.parameters.extend([(parameter::GROUP.to_owned(), group.id), (parameter::REGION.to_owned(), notes.region.clone())]);
         notes.vpc = group.vpc.filter(|_| notes.parameters.contains_key(parameter::SUBNET));
-        notes.taking_over = false;
+        (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
+    let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE].map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
+    project.progress.line(format!("the cluster keeps {} machines, {kind} of image {image}", status.desired_nodes));
+    project.progress.line("bootstrap() of client.js has not run; check its `scale()` before you run `disco bootstrap` again");
     project.tell_of_others();
+    project.skips_steps = true;
     Ok(())
 }
 
-/// Only a manager issues a certificate, and EC2 does not know which machines are managers. So this tries all, the oldest first.
 async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes, group: &str) -> Result<(), Failure> {
-    let runs = |seen: &InstanceSeen| seen.state == InstanceState::Running;
-    let (running, stopped): (Vec<_>, Vec<_>) = project.seen()?.into_iter().partition(runs);
-    // Without a majority, the cluster has no leader that could start them.
-    if running.len() <= stopped.len() {
-        start(project, &stopped).await?;
-    }
     first::open(project, aws, notes, group, "this folder gets a certificate")?;
-    let mut failure = Failure::negative("no machine of the cluster has issued a certificate");
-    for instance in project.seen()?.into_iter().filter(runs) {
-        let admit = async {
+    let outcome = ask_running(project, aws).await;
+    let stopped: Vec<_> = project.seen()?.into_iter().filter(|seen| seen.state != InstanceState::Running).collect();
+    if outcome.is_ok() || stopped.is_empty() {
+        return outcome;
+    }
+    // The cluster may have no leader without these machines.
+    start(project, &stopped).await?;
+    ask_running(project, aws).await
+}
+
+/// Gets a certificate from a manager. A hijacked worker could pose as one, with a CA of its own. So this logs in to all machines, and
+/// accepts only a CA that all of them trust.
+async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Failure> {
+    let mut failure = Failure::negative("no manager of the cluster has issued a certificate");
+    let mut nodes = Vec::new();
+    for instance in project.seen()?.into_iter().filter(|seen| seen.state == InstanceState::Running) {
+        let visit = async {
             let machine = login::through_account(&project.context, aws, &instance).await?;
-            admission::through(project, &machine, &instance.id, Some(&reached_at(instance.clone())), &instance.address).await
+            let keys = machine.cluster_keys().await.map_err(|e| e.failure(format!("instance {} has no node", instance.id)))?;
+            Ok::<_, Failure>((machine, keys))
         };
-        match admit.await {
-            Ok(()) => return Ok(()),
-            Err(why) => failure = failure.because(why.in_one_line()),
+        match visit.await {
+            Ok((machine, keys)) => nodes.push((instance, machine, keys)),
+            Err(why) => project.progress.line(why.in_one_line()),
         }
     }
-    Err(failure.hint("docs/aws.md says what a takeover needs; `disco bootstrap` tries again"))
+    for (instance, machine, _) in nodes.iter().filter(|(.., keys)| keys.is_manager) {
+        let forward = machine.forward_socket(&project.context.disco()).await?;
+        match admission::connect_when_up(project, forward.socket(), ATTEMPT_MAX, |_| Ok(false)).await {
+            Ok((identity, _)) => match nodes.iter().find(|(.., keys)| !keys.trusted.contains(&identity.ca_pem)) {
+                Some((other, ..)) => failure = failure.because(format!("{} does not trust the CA of {}", other.id, instance.id)),
+                None => return admission::take(project, &identity, &[reached_at(instance.clone())]),
+            },
+            Err(why) => failure = failure.because(format!("{}: {}", instance.id, why.in_one_line())),
+        }
+    }
+    Err(failure.hint("docs/aws.md says what a takeover needs, including the policy; `disco bootstrap` tries again"))
 }

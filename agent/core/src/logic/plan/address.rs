@@ -31,7 +31,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         let machine = state.instance_of(node.id)?;
         let runs = machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
         let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
-        let rank = (!state.serves_public_names(node.id), node.state == NodeState::Draining, node.member.is_none());
+        let rank = (!state.serves_public_names(node.id), node.member.is_none(), node.state == NodeState::Draining);
         // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard.
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
         Some((rank, order, machine.id.clone().filter(|_| is_usable)?))

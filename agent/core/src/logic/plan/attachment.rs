@@ -4,18 +4,25 @@ use crate::model::instance::Attached;
 
 /// The leader asks again after this long, because a person may have moved the address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;
+/// How long the provider may take to list the new addresses of machines.
+const SETTLES_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Attachment {
     /// The provider's newest answer, and its time.
     known: Option<(Attached, u64)>,
+    /// When the provider first named the machine in `known`.
+    moved_at: Option<u64>,
     /// Why the newest call failed. Such a call may still have moved the address.
     failure: Option<String>,
 }
 
 impl Attachment {
     pub fn succeeded(&mut self, attached: Attached, now: u64) {
-        *self = Attachment { known: Some((attached, now)), failure: None };
+        if self.known.as_ref().is_none_or(|(known, _)| *known != attached) {
+            self.moved_at = Some(now);
+        }
+        (self.known, self.failure) = (Some((attached, now)), None);
     }
 
     pub fn failed(&mut self, why: String) {
@@ -25,6 +32,11 @@ impl Attachment {
     /// Whether one of these machines had the address a short time ago.
     pub(super) fn is_among(&self, ids: &[String], now: u64) -> bool {
         self.failure.is_none() && self.known.as_ref().is_some_and(|(attached, at)| ids.contains(&attached.id) && at + ASK_AGAIN_MS > now)
+    }
+
+    /// Whether the address may have moved within the last seconds. A move changes the public addresses of two machines.
+    pub(super) fn is_recent(&self, now: u64) -> bool {
+        self.moved_at.is_some_and(|at| at + SETTLES_MS > now)
     }
 
     pub(super) fn address(&self) -> Option<&str> {

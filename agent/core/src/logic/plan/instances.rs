@@ -125,7 +125,7 @@ pub(super) fn billed_strays(input: &PlanInput) -> usize {
 }
 
 fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    let mut every_ms = DESCRIBE_CALM_MS;
+    let mut every_ms = if input.observed.attachment.is_recent(input.now.mono) { DESCRIBE_ALERT_MS } else { DESCRIBE_CALM_MS };
     for instance in input.state.instances.values().filter(|i| !i.ended()) {
         every_ms = every_ms.min(describe_interval_ms(input, instance));
     }

@@ -102,7 +102,7 @@ impl AwsProvider {
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only while the first node is installed.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, and for a takeover.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
         self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open port 22", e))

@@ -37,10 +37,12 @@ impl AwsProvider {
             .ok_or_else(|| ProviderError::Answer { what: format!("this account has no security group of cluster {}", self.cluster) })
     }
 
-    /// The user to log in as on this instance. Old images disappear from EC2's list; then this is the user of the default image.
+    /// The user to log in as on this instance. If its image was deleted, this is the user of the default image.
     pub fn user_of(&self, id: &str) -> Result<&'static str, ProviderError> {
-        let image = Filter::new("image-id", [self.instance_of_cluster(id)?.image]);
-        let found = self.client.describe_images(&[], &[], &[image]).map_err(|e| aws_error("look up the image", e))?;
+        let found = match self.client.describe_images(&[self.instance_of_cluster(id)?.image], &[], &[]) {
+            Err(error) if error.code().is_some_and(|code| code.as_str().starts_with("InvalidAMIID.")) => Vec::new(),
+            found => found.map_err(|e| aws_error("look up the image", e))?,
+        };
         Ok(found.first().map_or("ubuntu", |image| login(&image.name)))
     }
 
