@@ -168,6 +168,13 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let all = processes(project.path());
     assert_eq!(all.len(), 3, "each node has a process for visitors");
     for pid in &all {
+        let about = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
+        let (status, limits) = (about("status"), about("limits"));
+        assert!(
+            status.contains("NoNewPrivs:\t1") && status.contains("CapEff:\t0000000000000000") && !status.contains("Uid:\t0\t"),
+            "{status}"
+        );
+        assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
         kill(*pid);
     }
     for door in &doors {

@@ -1,14 +1,23 @@
 //! Tests what the plan does with nodes that the leader cannot call.
 
 use crate::*;
-use disco_core::model::io::Obstacle;
+use disco_core::model::{
+    dns::DnsProvider,
+    io::Obstacle,
+    public::{Public, PublicName},
+    service::{PortSpec, Rollout, ServiceRecord, ServiceSpec},
+};
 
 impl Play {
     /// The leader has failed to call the node for this long, although the node sends messages.
     fn hide(&mut self, id: u64, for_ms: u64) {
+        self.hide_behind(Obstacle::NoConnection, id, for_ms);
+    }
+
+    fn hide_behind(&mut self, obstacle: Obstacle, id: u64, for_ms: u64) {
         for at in [NOW.mono - for_ms, NOW.mono - for_ms + 2_000, NOW.mono] {
             self.observed.hear(NodeId(id), at);
-            self.observed.tested(NodeId(id), format!("127.0.0.{id}:5080"), Some(Obstacle::NoConnection), at);
+            self.observed.tested(NodeId(id), format!("127.0.0.{id}:5080"), Some(obstacle), at);
         }
     }
 
@@ -54,4 +63,45 @@ fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
     }
     play.hide(3, 31_000);
     assert!(play.decide().contains(&joint(&[4], &[], &[3])));
+}
+
+#[test]
+fn lost_large_packets_are_named() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
+    play.hide_behind(Obstacle::LargePackets, 2, 5_000);
+    let problems = play.problems();
+    assert!(problems.iter().any(|text| text.starts_with("large packets do not get through from n1 to n2")), "{problems:?}");
+}
+
+#[test]
+fn dns_records_leave_out_unreachable_nodes_and_private_addresses_beside_public_ones() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, None), (3, READY, None)], &[1], &[]);
+    let names = vec![PublicName::parse("a.org").expect("a public name")];
+    let public = Some(Box::new(Public { names, password: None, timeout_ms: None, certificate: None }));
+    let spec = ServiceSpec { public, ports: vec![PortSpec { port: 80, public: None, udp: false }], ..ServiceSpec::default() };
+    let service = ServiceRecord {
+        name: "web".into(),
+        version: 1,
+        specs: [(1, spec)].into(),
+        replicas_by_hand: None,
+        roll: Rollout::Done,
+        last_completed: None,
+        healthy: false,
+        runs: None,
+        renewed: None,
+        went_back: None,
+    };
+    play.state.services.insert("web".into(), service);
+    (play.state.settings.dns, play.state.dns_names) = (Some(DnsProvider::Script), Some(["a.org".to_owned()].into()));
+    play.state.instances.clear();
+    let records = |play: &Play| {
+        let of = |decision| if let Decision::Call(Call::Dns { addresses, .. }) = decision { Some(format!("{addresses:?}")) } else { None };
+        play.decide().into_iter().find_map(of).expect("the leader sets the records")
+    };
+    play.hide(2, 5_000);
+    assert_eq!(records(&play), "[127.0.0.1, 127.0.0.3]");
+    for (id, address) in [(1, "203.0.113.1:5080"), (3, "192.168.1.3:5080")] {
+        play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").address = address.into();
+    }
+    assert_eq!(records(&play), "[203.0.113.1]");
 }

@@ -111,3 +111,13 @@ fn during_an_update_visitors_always_have_a_task_and_the_old_one_runs_on_for_a_mo
     cluster.plan();
     assert!(cluster.state.orders_of(NodeId(1)).iter().all(|order| !order.drains));
 }
+
+#[test]
+fn a_name_with_an_asterisk_belongs_to_one_project() {
+    for (first, other, is_allowed) in [("*.a.org", "login.a.org", false), ("login.a.org", "*.a.org", false), ("*.a.org", "a.org", true)] {
+        let mut cluster = Cluster::new(1);
+        cluster.set("web", public(&[first, "www.a.org"], None));
+        let all = BTreeMap::from([("blog/page".to_owned(), public(&[other], None))]);
+        assert_eq!(cluster.state.check_public(&Project::parse("blog").expect("a name"), &all).is_ok(), is_allowed, "{first}, {other}");
+    }
+}

@@ -87,7 +87,11 @@ mod tests {
             ("example.org", format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)), "it"),
             ("example.org", format!("{}{chain}", key.replacen("KEY-----", "KEY----", 1)), "it"),
         ] {
-            let Err(why) = read(name, text) else { continue };
+            // The last two keys have damaged PEM lines, which the parser may tolerate. They only check that no error shows the key.
+            let why = match read(name, text) {
+                Ok(_) if expected == "it" => continue,
+                read => read.expect_err(expected),
+            };
             let shows_key = key.lines().filter(|line| !line.starts_with('-')).any(|line| why.contains(&line[..16.min(line.len())]));
             assert!(why.contains(expected) && !why.contains("hunter2") && !shows_key, "{why}");
         }

@@ -13,6 +13,7 @@ use crate::{
 use futures_lite::{FutureExt, future::block_on};
 use futures_rustls::TlsAcceptor;
 use proto::Spawner;
+use rustix::process::{Resource, Rlimit, setrlimit};
 use smol::{Async, Task};
 use std::{
     fs::File,
@@ -67,6 +68,7 @@ impl Prepared {
                 done => done?,
             }
         }
+        rustix::thread::set_no_new_privs(true)?;
         Ok(Prepared { listener: socket.into(), life })
     }
 
@@ -75,7 +77,7 @@ impl Prepared {
     /// # Errors
     /// The socket fails.
     pub fn run(self) -> io::Result<()> {
-        if let Err(error) = syscall::set_soft_limit(syscall::Resource::Data, Some(DATA_BYTES_MAX)) {
+        if let Err(error) = setrlimit(Resource::Data, Rlimit { current: Some(DATA_BYTES_MAX), maximum: Some(DATA_BYTES_MAX) }) {
             log::warn!("cannot limit the memory of this process: {error}");
         }
         self.listener.set_nonblocking(true)?;

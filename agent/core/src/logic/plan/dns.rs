@@ -39,7 +39,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     });
 }
 
-/// Whether the records of this name will be set soon. Who asks DNS for the name before that remembers for minutes that it does not exist.
+/// Whether the records of this name will be set soon. A resolver that asks for the name before that caches the negative answer for minutes.
 pub(super) fn is_to_come(input: &PlanInput, name: &str) -> bool {
     let can_be_set = || addresses(input).is_some_and(|addresses| !addresses.is_empty());
     input.state.sets_dns() && !input.observed.dns.were_tried(name) && can_be_set()
@@ -57,12 +57,21 @@ fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
     Some(all)
 }
 
-fn takes_visitors<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a NodeRecord> + use<'a> {
-    let state = input.state;
-    state.nodes.values().filter(|node| node.state == NodeState::Ready && state.serves_public_names(node.id))
+/// Visitors cannot be expected to reach a node that the leader cannot call.
+fn takes_visitors<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
+    let is_ready = |node: &&NodeRecord| node.state == NodeState::Ready && input.unreachable_ms(node).is_none();
+    input.state.nodes.values().filter(is_ready).filter(|node| input.state.serves_public_names(node.id))
 }
 
-/// The node's host name or address, and whether the provider calls it public.
+/// Whether the internet does not route this address (RFC 1918, 3927, 4193, 6598).
+fn is_private(address: IpAddr) -> bool {
+    match address {
+        IpAddr::V4(v4) => v4.is_loopback() || v4.is_private() || v4.is_link_local() || matches!(v4.octets(), [100, 64..128, ..]),
+        IpAddr::V6(v6) => v6.is_loopback() || v6.is_unique_local() || v6.is_unicast_link_local(),
+    }
+}
+
+/// The node's host name or address, and whether it is public.
 fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, bool)> {
     let (address, is_public) = match input.state.instance_of(node.id).filter(|_| input.has_provider) {
         Some(instance) => {
@@ -72,7 +81,8 @@ fn host_of<'a>(input: &PlanInput<'a>, node: &'a NodeRecord) -> Option<(&'a str, 
         }
         None => (node.address.as_str(), false),
     };
-    Some((address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']), is_public))
+    let host = address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
+    Some((host, is_public || host.parse().is_ok_and(|address| !is_private(address))))
 }
 
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {

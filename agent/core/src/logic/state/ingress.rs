@@ -109,6 +109,16 @@ impl State {
             let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
             return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
         }
+        // Another project could otherwise get the visitors of a name with `*`, and their cookies, under that name's certificate.
+        for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
+            let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
+            if let Some((name, service)) =
+                known.iter().find(|(name, service)| is_covered(name) && Project::of(service) != Project::of(owner))
+            {
+                let (owner, service) = (project.short_name(owner), project.short_name(service));
+                return Err(format!("the service `{owner}` has {wide}, which includes {name} of `{service}` in another project"));
+            }
+        }
         let hosts: BTreeSet<&str> = known.keys().map(|name| name.host.as_str()).collect();
         if hosts.len() > PUBLIC_HOSTS_MAX || known.len() > PUBLIC_NAMES_MAX {
             return Err(format!(
