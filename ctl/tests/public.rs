@@ -30,24 +30,28 @@ fn declare(project: &Project, options: &str) {
             "import {{ server }} from './server.js';
              export async function init() {{ return new Cluster({{ name: 'example', provider: await LocalProvider.init({{ name: 'l' }}) }}) }}
              export function configure(cluster) {{
-                 cluster.service('hello', {{ command: ['perl', '-e', server], env: {{ GREETING: 'hello' }}, ports: [8080], {options} }});
+                 cluster.service('hello', {{ command: ['perl', '-e', server.replace('my $body', 'sleep 8 if $request =~ /slow/; my $body')], env: {{ GREETING: 'hello' }}, ports: [8080], {options} }});
              }}\n"
         ),
     );
 }
 
 /// The addresses at which the nodes take visitors.
-fn doors(project: &Project) -> Vec<String> {
+fn ingresses(project: &Project) -> Vec<String> {
     let status = project.status().unwrap_or_default();
     let nodes = status["public"]["nodes"].as_array().cloned().unwrap_or_default();
     nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect()
 }
 
 /// What a browser gets for the name.
-fn get(door: &str, host: &str) -> String {
+fn get(ingress: &str, host: &str) -> String {
+    get_path(ingress, host, "/")
+}
+
+fn get_path(ingress: &str, host: &str, path: &str) -> String {
     let mut answer = String::new();
-    let request = format!("GET / HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
-    if let Ok(mut stream) = TcpStream::connect(door) {
+    let request = format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n");
+    if let Ok(mut stream) = TcpStream::connect(ingress) {
         let _ = stream.set_read_timeout(Some(SOON));
         let _ = stream.write_all(request.as_bytes()).and_then(|()| stream.read_to_string(&mut answer));
     }
@@ -78,17 +82,17 @@ struct Visitors {
 }
 
 impl Visitors {
-    fn start(doors: &[String]) -> Visitors {
+    fn start(ingresses: &[String]) -> Visitors {
         let (stop, answers) = (Arc::new(AtomicBool::new(false)), Arc::new(AtomicUsize::new(0)));
         let visitor = |first: usize| {
-            let (doors, stop, answers) = (doors.to_vec(), stop.clone(), answers.clone());
+            let (ingresses, stop, answers) = (ingresses.to_vec(), stop.clone(), answers.clone());
             thread::spawn(move || {
                 let mut failed = Vec::new();
                 for turn in first.. {
                     if stop.load(Relaxed) {
                         break;
                     }
-                    let answer = get(&doors[turn % doors.len()], "example.org");
+                    let answer = get(&ingresses[turn % ingresses.len()], "example.org");
                     answers.fetch_add(1, Relaxed);
                     if !is_page(&answer) {
                         failed.push(answer);
@@ -119,20 +123,20 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let project = Project::new();
     declare(&project, "replicas: 2, public: ['example.org', 'www.example.org']");
     project.ok(&["bootstrap", "--yes"]);
-    wait_until(SOON, "each node takes visitors", || doors(&project).len() == 3, || project.tell());
-    let doors = doors(&project);
-    for door in &doors {
-        wait_until(SOON, &format!("{door} to show the page"), || is_page(&get(door, "example.org")), || project.tell());
-        assert!(get(door, "other.example").starts_with("HTTP/1.1 404"));
-        assert!(get(door, "www.example.org").contains("location: http://example.org/"));
-        assert!(is_page(&get(door, door)), "a person can try the page without DNS");
+    wait_until(SOON, "each node takes visitors", || ingresses(&project).len() == 3, || project.tell());
+    let ingresses = ingresses(&project);
+    for ingress in &ingresses {
+        wait_until(SOON, &format!("{ingress} to show the page"), || is_page(&get(ingress, "example.org")), || project.tell());
+        assert!(get(ingress, "other.example").starts_with("HTTP/1.1 404"));
+        assert!(get(ingress, "www.example.org").contains("location: http://example.org/"));
+        assert!(is_page(&get(ingress, ingress)), "a person can try the page without DNS");
     }
     let status = project.status().expect("the cluster answers");
     let shown = status["public"]["addresses"][0]["address"].as_str().unwrap_or_default();
-    let addresses: Vec<String> = doors.iter().map(|door| format!("http://{}", door.trim_end_matches(":80"))).collect();
+    let addresses: Vec<String> = ingresses.iter().map(|ingress| format!("http://{}", ingress.trim_end_matches(":80"))).collect();
     assert!(addresses.iter().any(|address| address == shown), "`{shown}` is none of {addresses:?}");
 
-    let visitors = Visitors::start(&doors);
+    let visitors = Visitors::start(&ingresses);
     visitors.wait_for_more();
     let is_settled = || project.disco(&["status"]).status.success();
     for (what, command) in [
@@ -164,6 +168,15 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let metrics = project.ok(&["metrics"]);
     assert!(metrics.lines().any(|line| line.starts_with("disco_requests_total{service=\"hello\"") && !line.ends_with(" 0")), "{metrics}");
 
+    // An update waits for a request that takes longer than the fixed part of the drain.
+    thread::scope(|scope| {
+        let slow = scope.spawn(|| get_path(&ingresses[0], "example.org", "/slow"));
+        wait_until(SOON, "the task to get the request", || project.ok(&["logs", "hello", "--tail", "3"]).contains("/slow"), String::new);
+        project.ok(&["service", "restart", "hello"]);
+        let answer = slow.join().expect("it only asks");
+        assert!(is_page(&answer), "{answer}");
+    });
+
     // If the process that serves visitors is killed, the node starts another one.
     let all = processes(project.path());
     assert_eq!(all.len(), 3, "each node has a process for visitors");
@@ -177,8 +190,8 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
         kill(*pid);
     }
-    for door in &doors {
-        wait_until(SOON, &format!("{door} to show the page again"), || is_page(&get(door, "example.org")), || project.tell());
+    for ingress in &ingresses {
+        wait_until(SOON, &format!("{ingress} to show the page again"), || is_page(&get(ingress, "example.org")), || project.tell());
     }
     declare(&project, "replicas: 1");
     project.ok(&["apply", "--yes"]);
@@ -192,23 +205,23 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     let project = Project::new();
     declare(&project, "replicas: 3, public: 'example.org'");
     project.ok(&["bootstrap", "--yes"]);
-    wait_until(SOON, "each node takes visitors", || doors(&project).len() == 3, || project.tell());
+    wait_until(SOON, "each node takes visitors", || ingresses(&project).len() == 3, || project.tell());
     // The faults happen on one node. The visitors use the other two.
     let status = project.status().expect("the cluster answers");
     let named = |list: &serde_json::Value, key: &str| {
         list.as_array().and_then(|all| all.iter().find(|node| node[key] == "n3")).cloned().expect("the cluster has three nodes")
     };
-    let (victim, its_door) = (named(&status["nodes"], "name"), named(&status["public"]["nodes"], "node"));
+    let (victim, its_ports) = (named(&status["nodes"], "name"), named(&status["public"]["nodes"], "node"));
     let host = victim["address"].as_str().and_then(|address| address.split(':').next()).expect("a node has an address");
-    let doors: Vec<String> = doors(&project).into_iter().filter(|door| its_door["http"] != **door).collect();
+    let ingresses: Vec<String> = ingresses(&project).into_iter().filter(|ingress| its_ports["http"] != **ingress).collect();
     let running = || project.tasks("hello").into_iter().filter(|task| task.state == "running").collect::<Vec<_>>();
 
     // Returns how many requests fail from the fault until another task has replaced the one on the node.
     let count = |what: &str, fault: &dyn Fn(u32)| {
-        let is_served = || running().len() == 3 && doors.iter().all(|door| is_page(&get(door, "example.org")));
+        let is_served = || running().len() == 3 && ingresses.iter().all(|ingress| is_page(&get(ingress, "example.org")));
         wait_until(SOON, "both nodes to show the page", is_served, || project.tell());
         let pid = running().iter().find(|task| task.address == host).expect("each node has a task").pid;
-        let visitors = Visitors::start(&doors);
+        let visitors = Visitors::start(&ingresses);
         visitors.wait_for_more();
         fault(pid);
         let is_replaced = || !is_running(pid) && running().iter().filter(|task| task.pid != pid).count() == 3;

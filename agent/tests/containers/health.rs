@@ -27,7 +27,7 @@ fn until_passed(rig: &mut Rig) {
 }
 
 fn end(rig: &mut Rig, number: u64) {
-    rig.call(TaskCall::Stop { number: TaskNumber(number), signal: 9, timeout_ms: 0, failure: None }, None);
+    rig.call(TaskCall::Stop { number: TaskNumber(number), signal: 9, timeout_ms: 0, failure: None, drains: false }, None);
     while !matches!(rig.event().1, TaskEvent::Ended(_)) {}
 }
 

@@ -374,7 +374,7 @@ impl Rig {
     }
 
     pub fn stop(&mut self, number: u64, signal: u32, timeout_ms: u64) -> Exit {
-        self.call(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None }, None);
+        self.call(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false }, None);
         self.ended()
     }
 

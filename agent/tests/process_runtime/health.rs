@@ -131,7 +131,13 @@ fn a_check_connects_to_the_port_that_the_node_chose() {
             let _listener = serve(ports[&80], answer);
             let answered = change(&rig, &refused).await;
             assert_eq!(answered, expected.map(|expected| format!("127.0.0.1:{}{expected}", ports[&80])));
-            rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(number), signal: 15, timeout_ms: 5_000, failure: None });
+            rig.runtime.carry_out(TaskCall::Stop {
+                number: TaskNumber(number),
+                signal: 15,
+                timeout_ms: 5_000,
+                failure: None,
+                drains: false,
+            });
             while !matches!(rig.event().await.1, TaskEvent::Ended(_)) {}
         }
     });
@@ -157,7 +163,13 @@ fn a_paused_task_is_not_checked_and_an_unhealthy_one_ends_as_failed() {
             async_io::Timer::after(Duration::from_millis(10)).await;
         }
         let why = "its health check failed".to_owned();
-        rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 5_000, failure: Some(why.clone()) });
+        rig.runtime.carry_out(TaskCall::Stop {
+            number: TaskNumber(1),
+            signal: 15,
+            timeout_ms: 5_000,
+            failure: Some(why.clone()),
+            drains: false,
+        });
         assert_eq!(rig.event().await.1, TaskEvent::Failed { exit: Exit::Signal(15), why });
     });
 }

@@ -124,7 +124,7 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
     on_a_node(async |rig, ground| {
         rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done")).await;
         rig.line(1, |line| line == "ready");
-        rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None });
+        rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None, drains: false });
         // Do not use `until` here: it would block the daemon's side, which passes on the call.
         while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
             async_io::Timer::after(Duration::from_millis(5)).await;

@@ -108,7 +108,7 @@ impl Rig {
     }
 
     pub async fn stop(&self, number: u64, signal: u32, timeout_ms: u64) -> Exit {
-        self.runtime.carry_out(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None });
+        self.runtime.carry_out(TaskCall::Stop { number: TaskNumber(number), signal, timeout_ms, failure: None, drains: false });
         self.ended().await
     }
 

@@ -107,7 +107,7 @@ impl Entry {
         self.pause(number, false, calls);
         self.phase = Phase::Stopping { failed: failure.is_some() };
         let (signal, timeout_ms) = (self.spec().stop_signal, self.spec().stop_timeout_ms);
-        calls.push(TaskCall::Stop { number, signal, timeout_ms, failure });
+        calls.push(TaskCall::Stop { number, signal, timeout_ms, failure, drains: self.drained_at.is_some() });
     }
 
     pub fn pause(&mut self, number: TaskNumber, on: bool, calls: &mut Vec<TaskCall>) {

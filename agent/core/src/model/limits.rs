@@ -219,8 +219,8 @@ pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
 /// The certificate of an authority's own server, as PEM, and the URL of its directory.
 pub const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
 pub const AUTHORITY_URL_BYTES_MAX: usize = 256;
-/// How long a task of a public service keeps running when others have taken over. Within about a second, no node sends it new requests. The
-/// rest of the time is for requests that have begun.
+/// How long a task of a public service keeps running at least when others have taken over. Within about a second, no node sends it new
+/// requests. After this time, the runner waits for the requests that have begun (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
 /// Host names at which the services of a cluster are public, the names with their paths, and the bytes of both parts of a name.
 pub const PUBLIC_HOSTS_MAX: usize = 64;

@@ -406,6 +406,10 @@ pub enum TaskCall {
         /// Why the task has failed: then `Failed` follows instead of `Ended`. `None`: the task has not failed.
         #[n(3)]
         failure: Option<String>,
+        /// Before the signal, wait until the task's callers have closed their connections, at most for another `timeout_ms`.
+        #[n(4)]
+        #[cbor(default)]
+        drains: bool,
     },
     /// Pause the task's processes, or let them continue.
     #[n(2)]

@@ -170,7 +170,7 @@ impl World {
                 let slow = if self.rng.chance(100) { 2_000 } else { 60 };
                 self.later((1, slow), Event::Task { host, step: TaskStep::Execs(life, order) });
             }
-            TaskCall::Stop { number, signal, timeout_ms, failure } => {
+            TaskCall::Stop { number, signal, timeout_ms, failure, .. } => {
                 assert!(
                     !self.machines[host].runtime.paused.contains(&number),
                     "violation: task {} gets a stop signal while it is paused",

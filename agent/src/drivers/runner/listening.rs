@@ -1,6 +1,7 @@
 //! Finds out on which ports a container listens, so that links lead to them only then (`container/link_rules.rs`).
+//! Also finds out whether a task still has callers.
 
-use super::container::link_rules;
+use super::{container::link_rules, record::TaskFile};
 use crate::{
     drivers::{helpers, syscall},
     model::limits::LISTENING_PORTS_MAX,
@@ -8,7 +9,7 @@ use crate::{
 use std::{
     collections::BTreeSet,
     fs,
-    io::{self, ErrorKind},
+    io::{self, BufRead as _, BufReader, ErrorKind},
     net::SocketAddr,
     time::{Duration, Instant},
 };
@@ -57,15 +58,31 @@ pub fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
     Ok(ports.into_iter().take(LISTENING_PORTS_MAX).collect())
 }
 
-/// A line of /proc/net/tcp (proc_pid_net(5)): a number, the local address, the other address, and the state.
+/// Whether a connection to one of the task's ports is open.
+pub fn has_callers(task: &TaskFile) -> io::Result<bool> {
+    const ESTABLISHED: &str = "01";
+    let ports = if task.network.is_some() || task.is_relayed() { ports_of(task.pid)? } else { task.ports.values().copied().collect() };
+    let is_call = |line: String| socket(&line).is_some_and(|(_, port, state)| state == ESTABLISHED && ports.contains(&port));
+    // A busy machine has megabytes of these lines, so read them one by one.
+    let tables = ["tcp", "tcp6"].into_iter().filter_map(|name| fs::File::open(format!("/proc/{}/net/{name}", task.pid)).ok());
+    Ok(tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).any(is_call))
+}
+
+/// A line of /proc/net/tcp (proc_pid_net(5)): a number, the local address, the other address, and the state. Returns the local address,
+/// its port, and the state.
+fn socket(line: &str) -> Option<(&str, u16, &str)> {
+    let mut fields = line.split_whitespace();
+    let (address, port) = fields.nth(1)?.split_once(':')?;
+    Some((address, u16::from_str_radix(port, 16).ok()?, fields.nth(1)?))
+}
+
 fn listening_port(line: &str) -> Option<u16> {
     const LISTEN: &str = "0A";
     /// 127.x.x.x and ::1: the kernel writes each group of four bytes with the last byte first.
     const LOOPBACK_6: &str = "00000000000000000000000001000000";
-    let mut fields = line.split_whitespace();
-    let (address, port) = fields.nth(1)?.split_once(':')?;
+    let (address, port, state) = socket(line)?;
     let is_loopback = address.len() == 8 && address.ends_with("7F") || address == LOOPBACK_6;
-    (fields.nth(1)? == LISTEN && !is_loopback).then(|| u16::from_str_radix(port, 16).ok())?
+    (state == LISTEN && !is_loopback).then_some(port)
 }
 
 #[cfg(test)]

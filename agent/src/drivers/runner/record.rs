@@ -92,7 +92,7 @@ pub struct TaskNetwork {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stopping {
-    /// The signal that the task got.
+    /// The signal that the task got; 0: none yet, because it still has callers.
     #[n(0)]
     pub signal: i32,
     /// When to kill what is left of the task, in milliseconds on the clock CLOCK_MONOTONIC.

@@ -136,7 +136,7 @@ impl Supervisor {
                 }
                 Message::Unneeded { task, if_unused } => {
                     if self.running.get(&task).is_some_and(|running| !(if_unused && running.used)) {
-                        self.stop(task, StopWish { signal: 9, timeout_ms: 0, failure: None }).await;
+                        self.stop(task, StopWish::KILL).await;
                     }
                 }
                 Message::Hold { volume, on, answer } => drop(answer.try_send(running::hold(&mut self.running, volume, on).await)),
@@ -318,7 +318,9 @@ impl Supervisor {
             TaskCall::Start { order, restarts, secrets } => {
                 return self.start(Request { order: *order, restarts, secrets, call: id, image }).await;
             }
-            TaskCall::Stop { number, signal, timeout_ms, failure } => self.stop(number, StopWish { signal, timeout_ms, failure }).await,
+            TaskCall::Stop { number, signal, timeout_ms, failure, drains } => {
+                self.stop(number, StopWish { signal, timeout_ms, failure, drains }).await
+            }
             TaskCall::Pause { number, on } => {
                 if let Some(running) = self.running.get_mut(&number) {
                     running.pause(number, on).await;
@@ -475,7 +477,7 @@ impl Supervisor {
     async fn forget(&mut self, number: TaskNumber) {
         if let Some(running) = self.running.get_mut(&number) {
             running.forget = true;
-            return self.stop(number, StopWish { signal: 9, timeout_ms: 0, failure: None }).await;
+            return self.stop(number, StopWish::KILL).await;
         }
         let tasks = self.means.tasks.clone();
         if let Err(error) = helpers::unblock(move || tasks.forget(number)).await {

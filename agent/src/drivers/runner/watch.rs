@@ -7,7 +7,7 @@
 
 use super::{
     cgroup::{self, Cgroups},
-    container,
+    container, listening,
     output::Moving,
     record::{Stopping, TaskFile, Tasks},
     sweep::{self, sweep},
@@ -52,6 +52,9 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
+/// `Stopping::signal` of a task that waits for its callers.
+const NO_SIGNAL_YET: i32 = 0;
+
 /// A request to end the task.
 #[derive(Clone, Debug)]
 pub(super) struct StopWish {
@@ -59,6 +62,12 @@ pub(super) struct StopWish {
     pub timeout_ms: u64,
     /// Why the runner ends the task by itself: the task has failed, whatever its exit code will be. `None`: the daemon asks for the end.
     pub failure: Option<String>,
+    /// See `TaskCall::Stop`.
+    pub drains: bool,
+}
+
+impl StopWish {
+    pub const KILL: StopWish = StopWish { signal: SIGKILL as u32, timeout_ms: 0, failure: None, drains: false };
 }
 
 pub(super) struct Watched {
@@ -92,7 +101,7 @@ struct Stop {
 impl Stop {
     /// Continues a stop that began before this program ran.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
-        let Some(Stopping { signal, until_ms }) = begun else { return Stop::default() };
+        let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
         Stop { deadline: Some(Instant::now() + left), told_group: Some(signal), failure }
     }
@@ -136,7 +145,7 @@ impl Watched {
                     // For example, there are no free file descriptors. A task that we cannot watch must not keep running.
                     let failure = format!("killed: the runner cannot watch it: {error}");
                     log::error!("task {} is {failure}", self.task.id());
-                    stop.ask(&StopWish { signal: SIGKILL as u32, timeout_ms: 0, failure: Some(failure) });
+                    stop.ask(&StopWish { failure: Some(failure), ..StopWish::KILL });
                 }
             }
         }
@@ -151,9 +160,16 @@ impl Watched {
 
     /// Waits until the task's first process has ended.
     async fn first_process(&mut self, process: &Async<ProcessHandle>, stop: &mut Stop) {
+        let was_draining = self.task.stopping.is_some_and(|begun| begun.signal == NO_SIGNAL_YET);
+        let mut known = was_draining.then(|| Event::Wish(StopWish { drains: true, ..self.declared_stop() }));
         loop {
-            match self.next(process, stop.deadline).await {
+            let event = match known.take() {
+                Some(event) => event,
+                None => self.next(process, stop.deadline).await,
+            };
+            match event {
                 Event::Ended => return,
+                Event::Wish(wish) if wish.drains && stop.deadline.is_none() => known = Some(self.drain(process, wish).await),
                 Event::Wish(wish) if self.task.image.is_some() => {
                     let signal = container::to_end(&self.task, stop.ask(&wish));
                     self.record_stop(stop, signal).await;
@@ -176,6 +192,27 @@ impl Watched {
                     stop.deadline = None;
                     stop.told_group = Some(SIGKILL);
                 }
+            }
+        }
+    }
+
+    fn declared_stop(&self) -> StopWish {
+        let spec = &self.task.order.spec;
+        StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
+    }
+
+    /// Waits until the task has no callers or the time is over. Returns the wish for the signal, or the event that has ended the wait.
+    async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopWish) -> Event {
+        let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
+        self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
+        loop {
+            let task = self.task.clone();
+            if Instant::now() >= end || !search(move || listening::has_callers(&task)).await.unwrap_or(false) {
+                return Event::Wish(StopWish { drains: false, ..wish });
+            }
+            match self.next(process, Some(Instant::now() + LOOK_MAX)).await {
+                Event::Late | Event::Wish(StopWish { drains: true, .. }) => {}
+                other => return other,
             }
         }
     }
@@ -249,8 +286,7 @@ impl Watched {
 
     /// Gives the other processes time to end. Sends the stop signal to those that did not get it with the first process's group.
     async fn other_processes(&self, stop: &mut Stop) {
-        let spec = &self.task.order.spec;
-        let mut wish = StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None };
+        let mut wish = self.declared_stop();
         let mut signalled = BTreeSet::new();
         let mut pause = LOOK_FIRST;
         while stop.told_group != Some(SIGKILL) && stop.deadline.is_none_or(|deadline| Instant::now() < deadline) {
