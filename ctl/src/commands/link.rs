@@ -23,7 +23,7 @@ pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Ex
                 let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
                 return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
             }
-            let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty());
+            let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
             if session.out.json {
                 session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
             } else {
@@ -64,13 +64,14 @@ fn reason(node: &str, link: &v1::LinkUsage) -> String {
         true => String::new(),
         false => format!("\n  the last failure, {} s ago: {}", link.failure_ms / 1000, plain(&link.failure)),
     };
-    format!("{node}: {now}; {} connections so far, {} failed{failure}", link.opened + link.failed, link.failed)
+    let since = link.failing_ms.map(|ms| format!("\n  each connection of the last {} s has failed", ms.div_ceil(1000))).unwrap_or_default();
+    format!("{node}: {now}; {} connections so far, {} failed{since}{failure}", link.opened + link.failed, link.failed)
 }
 
 pub(super) fn to_json(node: &v1::NodeUsage, link: &v1::LinkUsage) -> Value {
     json!({
         "node": node.name, "service": link.service, "target": link.target, "tasks": link.tasks, "ports": link.ports, "open": link.open,
-        "opened": link.opened, "failed": link.failed,
+        "opened": link.opened, "failed": link.failed, "failing_ms": link.failing_ms,
         "last_failure": (!link.failure.is_empty()).then(|| json!({ "text": link.failure, "ago_ms": link.failure_ms })),
     })
 }
@@ -90,5 +91,6 @@ mod tests {
         let expected =
             "n1: the task of db takes connections at port 5432; 3 connections so far, 1 failed\n  the last failure, 2 s ago: gone";
         assert_eq!(reason("n1", &listens), expected);
+        assert!(reason("n1", &v1::LinkUsage { failing_ms: Some(9_000), ..listens }).contains("each connection of the last 9 s has failed"));
     }
 }

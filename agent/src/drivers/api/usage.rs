@@ -72,6 +72,7 @@ fn link(facts: LinkFacts) -> v1::LinkUsage {
         open: facts.open,
         opened: facts.opened,
         failed: facts.failed,
+        failing_ms: facts.failing_ms,
         failure,
         failure_ms,
     }

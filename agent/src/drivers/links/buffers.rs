@@ -1,7 +1,11 @@
 //! Buffers that all connections of the process share, and the sizes of what moves through them.
 
+use rustix::{
+    io::Errno,
+    pipe::{SpliceFlags, splice},
+};
 use std::{
-    io::{self, ErrorKind, Write},
+    io::{self, ErrorKind, PipeReader, PipeWriter, Read, Write},
     net::TcpStream,
 };
 
@@ -15,11 +19,33 @@ pub const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
 pub struct Buffers {
     pub plain: Vec<u8>,
     pub sealed: Vec<u8>,
+    /// An empty pipe for [`Buffers::splice`].
+    pipe: Option<(PipeReader, PipeWriter)>,
 }
 
 impl Default for Buffers {
     fn default() -> Buffers {
-        Buffers { plain: vec![0; PIECE + 1], sealed: vec![0; SEALED_BYTES_MAX] }
+        Buffers { plain: vec![0; PIECE + 1], sealed: vec![0; SEALED_BYTES_MAX], pipe: None }
+    }
+}
+
+impl Buffers {
+    /// Moves one piece between two sockets inside the kernel, without waiting. Returns what `to` did not take; `None`: `from` has ended.
+    pub fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<Option<Vec<u8>>> {
+        // After an error, the pipe is dropped with its content, so that no other connection gets these bytes.
+        let (mut reader, writer) = self.pipe.take().map_or_else(io::pipe, Ok)?;
+        let unless_blocked = |moved| if moved == Err(Errno::AGAIN) { Ok(0) } else { moved };
+        let count = unless_blocked(splice(from, None, &writer, None, PIECE, SpliceFlags::NONBLOCK))?;
+        if count == 0 {
+            self.pipe = Some((reader, writer));
+            // splice(2) also stops at urgent data. Only read(2) passes it, and tells an end from a wait.
+            let count = from.read(&mut self.plain[..PIECE])?;
+            return (count > 0).then(|| write_now(to, &self.plain[..count])).transpose();
+        }
+        let mut rest = vec![0; count - unless_blocked(splice(&reader, None, to, None, count, SpliceFlags::NONBLOCK))?];
+        reader.read_exact(&mut rest)?;
+        self.pipe = Some((reader, writer));
+        Ok(Some(rest))
     }
 }
 
@@ -34,4 +60,31 @@ pub fn write_now(mut socket: &TcpStream, mut bytes: &[u8]) -> io::Result<Vec<u8>
         }
     }
     Ok(bytes.to_vec())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::net::{Shutdown, TcpListener};
+
+    fn pair() -> (TcpStream, TcpStream) {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let caller = listener.local_addr().and_then(TcpStream::connect).expect("the port is open");
+        (caller, listener.accept().expect("a caller waits").0)
+    }
+
+    #[test]
+    fn bytes_for_a_broken_socket_never_reach_another_one() {
+        let (mut buffers, (mut caller, from), (broken, _), (to, mut task)) = (Buffers::default(), pair(), pair(), pair());
+        let mut pass = |bytes: &[u8], to| {
+            caller.write_all(bytes).and_then(|()| from.peek(&mut [0])).expect("the bytes arrive");
+            buffers.splice(&from, to)
+        };
+        broken.shutdown(Shutdown::Write).expect("it is connected");
+        assert!(pass(b"secret", &broken).is_err());
+        assert_eq!(pass(b"public", &to).ok(), Some(Some(Vec::new())));
+        let mut got = [0; 6];
+        task.read_exact(&mut got).expect("the bytes arrive");
+        assert_eq!(&got, b"public");
+    }
 }

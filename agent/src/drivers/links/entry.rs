@@ -9,7 +9,6 @@ use super::{
 };
 use crate::model::{
     codec,
-    limits::LINK_CONNECTIONS_MAX,
     link::{Endpoint, Target},
     task::TaskNumber,
 };
@@ -39,9 +38,7 @@ pub enum Way {
 
 /// Connects the caller to a task of the service `target`. `service`: the full name of the calling service, or empty for a visitor.
 pub async fn serve(shared: Rc<Shared>, caller: Async<TcpStream>, service: &str, target: &str, port: u16) {
-    // Leave half of the connections for links: many visitors must not block the services.
-    let max = if service.is_empty() { LINK_CONNECTIONS_MAX / 2 } else { LINK_CONNECTIONS_MAX };
-    let served = match Counted::new(&shared, max) {
+    let served = match Counted::new(&shared, service.is_empty()) {
         Some(_counted) => connect(&shared, &caller, service, target, port).await,
         None => {
             shared.facts.borrow_mut().failed(service, target, "this node carries as many connections as it can", true);

@@ -12,7 +12,7 @@ use crate::{
         runner::wire::{LinkAnswer, LinkRequest},
         syscall,
     },
-    model::{codec, ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::LinkTable},
+    model::{codec, ids::NodeId, link::LinkTable},
 };
 use rustix::{
     io::Errno,
@@ -54,7 +54,7 @@ pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, 
     loop {
         let (Kind::Open, open) = message else { return Err(ErrorKind::InvalidData.into()) };
         let open: Open = codec::decode(&open).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))?;
-        let counted = Counted::new(shared, LINK_CONNECTIONS_MAX);
+        let counted = Counted::new(shared, open.service.is_empty());
         let connected = if counted.is_none() {
             Err(io::Error::other("the node carries as many connections as it can"))
         } else if may_connect(&shared.setting().table, carrier.node, &open) {

@@ -34,6 +34,9 @@ pub struct LinkFacts {
     pub tasks: u32,
     #[n(7)]
     pub ports: Vec<u16>,
+    /// For how many milliseconds each connection has failed. `None`: the newest one has reached a task.
+    #[n(8)]
+    pub failing_ms: Option<u64>,
 }
 
 #[derive(Default)]
@@ -42,6 +45,7 @@ struct Counts {
     opened: u64,
     failed: u64,
     last_failure: Option<(String, Instant)>,
+    failing_since: Option<Instant>,
 }
 
 /// The facts about all links. Only declared links have an entry, so their number is limited.
@@ -56,6 +60,7 @@ impl Facts {
     pub fn opened(&mut self, service: &str, target: &str) {
         let counts = self.of(service, target);
         (counts.open, counts.opened) = (counts.open + 1, counts.opened + 1);
+        counts.failing_since = None;
     }
 
     pub fn closed(&mut self, service: &str, target: &str) {
@@ -67,6 +72,7 @@ impl Facts {
     pub fn failed(&mut self, service: &str, target: &str, why: &str, is_last: bool) {
         let counts = self.of(service, target);
         counts.failed += u64::from(is_last);
+        counts.failing_since = counts.failing_since.or(is_last.then(Instant::now));
         let cut = why.char_indices().map(|(at, _)| at).take_while(|at| *at <= REASON_BYTES_MAX).last().unwrap_or(0);
         let why = if why.len() > REASON_BYTES_MAX { &why[..cut] } else { why };
         counts.last_failure = Some((why.to_owned(), Instant::now()));
@@ -93,6 +99,7 @@ impl Facts {
             opened: counts.opened,
             failed: counts.failed,
             last_failure: counts.last_failure.as_ref().map(|(why, at)| (why.clone(), ago(at))),
+            failing_ms: counts.failing_since.as_ref().map(ago),
             tasks: endpoints(target).count() as u32,
             ports: endpoints(target).flat_map(|endpoint| endpoint.ports.keys().copied()).collect::<BTreeSet<_>>().into_iter().collect(),
         };

@@ -11,7 +11,7 @@ use super::{
     relay,
     shared::{Counted, Shared},
 };
-use crate::model::{codec, ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::Relay};
+use crate::model::{codec, ids::NodeId, link::Relay};
 use std::{
     io::{self, ErrorKind},
     rc::Rc,
@@ -36,8 +36,7 @@ pub async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result
 /// # Errors
 /// The caller's connection is broken.
 pub async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::Result<()> {
-    // Leave half of the connections for the links of this node.
-    let counted = Counted::new(shared, LINK_CONNECTIONS_MAX / 2);
+    let counted = Counted::new(shared, true);
     let wanted: NodeId = codec::decode(wanted).map_err(|_| ErrorKind::InvalidData)?;
     let found = if counted.is_none() {
         Err(io::Error::other("the node between the two carries as many connections as it can"))

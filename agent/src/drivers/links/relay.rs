@@ -4,7 +4,7 @@
 //! this process no memory.
 
 use super::{
-    buffers::{Buffers, PIECE, write_now},
+    buffers::{Buffers, write_now},
     carrier::Carrier,
     messages::Kind,
 };
@@ -34,12 +34,7 @@ pub async fn between_sockets(buffers: &RefCell<Buffers>, first: &Async<TcpStream
 async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<TcpStream>) -> io::Result<()> {
     for piece in 1u32.. {
         until_free(to).await?;
-        let step = |mut socket: &TcpStream| {
-            let buffer = &mut buffers.borrow_mut().plain;
-            let count = socket.read(&mut buffer[..PIECE])?;
-            Ok(if count == 0 { None } else { Some(write_now(to.get_ref(), &buffer[..count])?) })
-        };
-        match from.read_with(step).await? {
+        match from.read_with(|socket| buffers.borrow_mut().splice(socket, to.get_ref())).await? {
             None => break,
             Some(rest) if rest.is_empty() => {}
             Some(rest) => (&*to).write_all(&rest).await?,
@@ -64,7 +59,7 @@ async fn into_carrier(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, carri
         carrier.flush().await?;
         until_free(&carrier.socket).await?;
         let step = |mut socket: &TcpStream| {
-            let Buffers { plain, sealed } = &mut *buffers.borrow_mut();
+            let Buffers { plain, sealed, .. } = &mut *buffers.borrow_mut();
             let count = socket.read(&mut plain[1..])?;
             plain[0] = if count == 0 { Kind::End } else { Kind::Data } as u8;
             carrier.send(&plain[..=count], sealed)?;

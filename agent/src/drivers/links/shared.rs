@@ -1,7 +1,7 @@
 //! What all connections of the process `discod links` share. The process has one thread for them.
 
 use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting};
-use crate::model::{ids::NodeId, link::PublishedPort};
+use crate::model::{ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::PublishedPort};
 use async_channel::Sender;
 use smol::{LocalExecutor, Task};
 use std::{
@@ -37,6 +37,8 @@ pub struct Shared {
     pub published: RefCell<BTreeMap<PublishedPort, Task<()>>>,
     /// The number of connections that are open or being opened.
     pub connections: Cell<usize>,
+    /// How many of them are not links of this node's tasks. See `Counted::new`.
+    foreign: Cell<usize>,
     /// Which task of a service the next connection tries first. See `entry::in_order`.
     pub turn: Cell<usize>,
     kept: RefCell<BTreeMap<NodeId, Vec<Kept>>>,
@@ -58,6 +60,7 @@ impl Shared {
             facts: RefCell::default(),
             published: RefCell::default(),
             connections: Cell::new(0),
+            foreign: Cell::new(0),
             turn: Cell::new(0),
             kept: RefCell::default(),
             avoided: RefCell::default(),
@@ -147,21 +150,43 @@ impl Shared {
 }
 
 /// Counts a connection as long as it exists.
-pub struct Counted(Rc<Shared>);
+pub struct Counted {
+    shared: Rc<Shared>,
+    is_foreign: bool,
+}
 
 impl Counted {
-    /// `None`: there are `max` connections already.
-    pub fn new(shared: &Rc<Shared>, max: usize) -> Option<Counted> {
-        let count = shared.connections.get();
-        (count < max).then(|| {
-            shared.connections.set(count + 1);
-            Counted(shared.clone())
+    /// `None`: there is no room for the connection. `is_foreign`: it belongs to a visitor, or joins two other nodes. Such connections get at
+    /// most half of the room, so that they cannot block the links of services.
+    pub fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
+        let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
+        (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {
+            shared.connections.set(all);
+            shared.foreign.set(foreign);
+            Counted { shared: shared.clone(), is_foreign }
         })
     }
 }
 
 impl Drop for Counted {
     fn drop(&mut self) {
-        self.0.connections.set(self.0.connections.get() - 1);
+        self.shared.connections.update(|count| count - 1);
+        self.shared.foreign.update(|count| count - usize::from(self.is_foreign));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn visitors_get_the_free_room_up_to_half_of_all() {
+        let setting = Setting { node: NodeId(1), host: String::new(), table: Default::default() };
+        let shared = Rc::new(Shared::new(setting, Path::new("/nonexistent"), PathBuf::new(), async_channel::bounded(1).0));
+        let open = |count, is_foreign| (0..count).filter_map(|_| Counted::new(&shared, is_foreign)).collect::<Vec<_>>();
+        for (links, visitors, more_links) in [(300, 200, 0), (0, 250, 250), (500, 0, 0)] {
+            let all = [open(links, false), open(1_000, true), open(1_000, false)];
+            assert_eq!(all.each_ref().map(Vec::len), [links, visitors, more_links]);
+        }
     }
 }

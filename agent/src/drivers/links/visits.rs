@@ -6,10 +6,7 @@ use super::{
     relay,
     shared::{Counted, Shared},
 };
-use crate::{
-    drivers::{descriptor, runner::wire},
-    model::limits::LINK_CONNECTIONS_MAX,
-};
+use crate::drivers::{descriptor, runner::wire};
 use smol::Async;
 use std::{
     io,
@@ -33,8 +30,7 @@ pub async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<
 }
 
 async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) -> io::Result<()> {
-    // Visitors must not take all places: the services need their links.
-    let Some(_counted) = Counted::new(&shared, LINK_CONNECTIONS_MAX / 2) else {
+    let Some(_counted) = Counted::new(&shared, true) else {
         return refuse(&stream, "this node carries as many connections as it can").await;
     };
     if !is_public(&shared, &visit) {
