@@ -116,5 +116,24 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     let why = project.ok(&["link", "why", "web", "db"]);
     assert_eq!(why.matches("the task of db takes connections at port 5432").count(), 3, "{why}");
     assert!(text(&project.disco(&["link", "why", "db", "web"]).stderr).contains("no running task of `db` has a link to `web`"));
+
+    // Links by hand count until the next `disco apply`.
+    let in_page = |script: &str| text(&project.disco(&["exec", "page", "--", "sh", "-c", script]).stdout);
+    assert!(text(&project.disco(&["link", "-t", "nothing", "page"]).stderr).contains("no service `nothing`"));
+    project.ok(&["link", "-t", "STORE=db:5432", "-t", "own=page:81", "-t", "web", "page"]);
+    project.ok(&["link", "rm", "page", "web"]);
+    let ask = "printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 $STORE_HOST $STORE_PORT; echo $OWN_PORT $WEB_HOST";
+    wait_until(SOON, "page to reach db", || in_page(ask).ends_with("data\n81\n"), || in_page(ask));
+    project.ok(&["apply", "--yes"]);
+    wait_until(SOON, "the link to be gone", || in_page("echo $STORE_HOST.") == ".\n", || project.tell());
+
+    // While all daemons hang, new connections still reach a task on another node.
+    let all_show_page = || project.addresses().iter().all(|address| get(address, 8099).ends_with("page\n"));
+    wait_until(SOON, "all nodes to show the page", all_show_page, || project.tell());
+    let daemons: Vec<String> = project.running().iter().map(|(_, pid)| pid.to_string()).collect();
+    let signal = |name| assert!(Command::new("sh").args(["-c", "kill $0 $@", name]).args(&daemons).status().is_ok_and(|end| end.success()));
+    signal("-STOP");
+    wait_until(SOON, "all nodes to show the page without their daemons", all_show_page, String::new);
+    signal("-CONT");
     project.ok(&["destroy", "--yes"]);
 }

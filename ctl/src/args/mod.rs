@@ -48,6 +48,11 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
     let mut help = false;
     let mut version = false;
     while let Some(argument) = parser.next().map_err(usage)? {
+        // `disco link -t …` is short for `disco link add -t …`.
+        if typed == ["link"] && matches!(argument, Short('t') | Long("to")) {
+            typed.push("add".into());
+            spec = table::find(&typed);
+        }
         let (shown, flag) = match argument {
             Value(word) => {
                 let word = word.into_string().map_err(|w| Failure::error(format!("`{}` is not UTF-8", w.to_string_lossy())))?;
@@ -90,7 +95,9 @@ pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation
         if !flag.choices.is_empty() && !flag.choices.contains(&value.as_str()) {
             return Err(Failure::error(format!("`{shown}` cannot be `{value}`")).hint(format!("it is one of: {}", flag.choices.join(", "))));
         }
-        if words.flags.insert(flag.long, value).is_some() && flag.value.is_some() {
+        if flag.value.is_some_and(|name| name.ends_with("...")) {
+            words.lists.entry(flag.long).or_default().push(value);
+        } else if words.flags.insert(flag.long, value).is_some() && flag.value.is_some() {
             return Err(Failure::error(format!("`{shown}` is given twice")));
         }
     }

@@ -26,7 +26,7 @@ pub struct Operand {
 pub struct Flag {
     pub long: &'static str,
     pub short: Option<char>,
-    /// The name of the value in the help text. `None`: the flag takes no value.
+    /// The name of the value in the help text. `None`: the flag takes no value. If the name ends with `...`, the flag may be repeated.
     pub value: Option<&'static str>,
     /// The allowed values. Empty: all values are allowed, or the flag takes none.
     pub choices: &'static [&'static str],
@@ -39,6 +39,7 @@ pub struct Flag {
 pub struct ParsedArguments {
     pub(super) operands: Vec<String>,
     pub(super) flags: BTreeMap<&'static str, String>,
+    pub(super) lists: BTreeMap<&'static str, Vec<String>>,
 }
 
 impl ParsedArguments {
@@ -58,6 +59,11 @@ impl ParsedArguments {
 
     pub fn value(&self, flag: &str) -> Option<&str> {
         self.flags.get(flag).map(String::as_str)
+    }
+
+    /// The values of a flag that may be repeated.
+    pub fn values(&self, flag: &str) -> &[String] {
+        self.lists.get(flag).map_or(&[], Vec::as_slice)
     }
 
     pub fn switch(&self, flag: &str) -> bool {

@@ -1,38 +1,71 @@
-//! `disco link ls | why`: the links between services, and why one of them does not work.
+//! `disco link ls | add | rm | why`: the links between services, and why one of them does not work.
 
 use super::session::ClusterSession;
 use crate::args::table::LinkCommand;
+use crate::cluster::rollout;
 use crate::terminal::message::{Exit, Failure};
+use crate::terminal::progress::Progress;
 use crate::terminal::table::Table;
 use crate::terminal::text::plain;
+use agent::model::project::Project;
 use proto::v1;
 use serde_json::{Value, json};
 
 pub async fn run(mut session: ClusterSession, command: LinkCommand) -> Result<Exit, Failure> {
-    let reply = session.client.usage().await.map_err(|error| error.failure("cannot ask the nodes about their links"))?;
-    let links = reply.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (node, link)));
     match command {
-        LinkCommand::Ls if session.out.json => session.out.document(&links.map(|(node, link)| to_json(node, link)).collect())?,
-        LinkCommand::Ls => session.out.data(table(links).render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?,
-        LinkCommand::Why { service, target } => {
-            let project = session.project()?;
-            let (service, target) = (project.full_name(&service), project.full_name(&target));
-            let found: Vec<_> = links.filter(|(_, link)| link.service == service && link.target == target).collect();
-            if found.is_empty() {
-                let (service, target) = (plain(&service), plain(&target));
-                let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
-                return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
-            }
-            let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
-            if session.out.json {
-                session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
-            } else {
-                session.out.data(found.iter().map(|(node, link)| reason(&node.name, link)).collect::<Vec<_>>().join("\n"))?;
-            }
-            return Ok(if works { Exit::Done } else { Exit::No });
-        }
+        LinkCommand::Ls => list(&mut session).await,
+        LinkCommand::Why { service, target } => why(&mut session, &service, &target).await,
+        LinkCommand::Change { service, links, wait } => change(&mut session, &service, links, wait).await,
+    }
+}
+
+async fn usage(session: &mut ClusterSession) -> Result<v1::UsageReply, Failure> {
+    session.client.usage().await.map_err(|error| error.failure("cannot ask the nodes about their links"))
+}
+
+fn links(usage: &v1::UsageReply) -> impl Iterator<Item = (&v1::NodeUsage, &v1::LinkUsage)> {
+    usage.nodes.iter().flat_map(|node| node.links.iter().map(move |link| (node, link)))
+}
+
+async fn list(session: &mut ClusterSession) -> Result<Exit, Failure> {
+    let usage = usage(session).await?;
+    if session.out.json {
+        session.out.document(&links(&usage).map(|(node, link)| to_json(node, link)).collect())?;
+    } else {
+        session.out.data(table(links(&usage)).render(|heading| session.out.paint.dim(heading), |_, cell| cell.to_owned()))?;
     }
     Ok(Exit::Done)
+}
+
+async fn why(session: &mut ClusterSession, service: &str, target: &str) -> Result<Exit, Failure> {
+    let (project, usage) = (session.project()?, usage(session).await?);
+    let (service, target) = (project.full_name(service), project.full_name(target));
+    let found: Vec<_> = links(&usage).filter(|(_, link)| link.service == service && link.target == target).collect();
+    if found.is_empty() {
+        let (service, target) = (plain(&service), plain(&target));
+        let failure = Failure::negative(format!("no running task of `{service}` has a link to `{target}`"));
+        return Err(failure.hint(format!("declare it in cluster.js with `links: [\"{target}\"]`, and look at `disco status`")));
+    }
+    if session.out.json {
+        session.out.document(&found.iter().map(|(node, link)| to_json(node, link)).collect())?;
+    } else {
+        session.out.data(found.iter().map(|(node, link)| reason(&node.name, link)).collect::<Vec<_>>().join("\n"))?;
+    }
+    let works = found.iter().all(|(_, link)| link.tasks > 0 && !link.ports.is_empty() && link.failing_ms.is_none());
+    Ok(if works { Exit::Done } else { Exit::No })
+}
+
+async fn change(session: &mut ClusterSession, service: &str, mut links: Vec<v1::LinkChange>, wait: bool) -> Result<Exit, Failure> {
+    let (project, progress) = (session.project()?, Progress::new(session.out));
+    let service = project.full_name(service);
+    links.iter_mut().filter(|link| !link.target.is_empty()).for_each(|link| link.target = project.full_name(&link.target));
+    let change = v1::project_write::Change::Links(v1::LinksChange { service: service.clone(), links });
+    let reply = session.client.change(&Project::of(&service), change).await;
+    let reply = reply.map_err(|error| error.failure(format!("cannot change the links of `{}`", plain(&service))))?;
+    if wait {
+        rollout::until_rolled(&mut session.client, std::slice::from_ref(&service), |words| progress.line(words)).await?;
+    }
+    session.changed(&reply, format!("the links of {service} are changed, until the next `disco apply`"))
 }
 
 fn table<'a>(links: impl Iterator<Item = (&'a v1::NodeUsage, &'a v1::LinkUsage)>) -> Table {

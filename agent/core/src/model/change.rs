@@ -51,6 +51,23 @@ pub enum ProjectChange {
     },
     #[n(10)]
     SecretRemove(#[n(0)] String),
+    /// A person changes links of a service, by their names. `None` removes the link.
+    #[n(11)]
+    Links {
+        #[n(0)]
+        service: String,
+        #[n(1)]
+        links: BTreeMap<String, Option<LinkTarget>>,
+    },
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct LinkTarget {
+    #[n(0)]
+    pub service: String,
+    /// The value of the variable `NAME_PORT`. `None`: the service's first port.
+    #[n(1)]
+    pub port: Option<u16>,
 }
 
 impl ProjectChange {
@@ -61,7 +78,7 @@ impl ProjectChange {
             ModulesPut(_) | ModulesRollback => Topic::Modules(project),
             ServiceSet { .. } => Topic::Service(project),
             Declare { .. } => Topic::Declaration(project),
-            Remove | SecretRemove(_) => Topic::Cluster,
+            Remove | SecretRemove(_) | Links { .. } => Topic::Cluster,
             ScriptError(_) | ScriptLed(_) | SecretSet { .. } => Topic::Leader,
         }
     }
@@ -72,14 +89,14 @@ impl ProjectChange {
             Declare { declaration, .. } => declaration.kind().max(6),
             ServiceSet { spec, .. } => spec.kind().max(6),
             KvSet { .. } | KvDelete(_) | ModulesPut(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove => 6,
-            SecretSet { .. } | SecretRemove(_) => 7,
+            SecretSet { .. } | SecretRemove(_) | Links { .. } => 7,
         }
     }
 
     pub(super) fn adds(&self) -> bool {
         use self::ProjectChange::*;
         match self {
-            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } => true,
+            KvSet { .. } | ModulesPut(_) | Declare { .. } | ServiceSet { .. } | SecretSet { .. } | Links { .. } => true,
             KvDelete(_) | ModulesRollback | ScriptError(_) | ScriptLed(_) | Remove | SecretRemove(_) => false,
         }
     }

@@ -153,6 +153,18 @@ pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 96 | second, third, fourth)
 }
 
+/// Whether a link may have this name, which becomes a line of the task's /etc/hosts.
+pub fn is_link_name(name: &str) -> bool {
+    let plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
+    !name.is_empty() && name.len() <= super::limits::NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"
+}
+
+/// The name of a link's variable: `DB_PORT` for `db` and `PORT`.
+pub fn link_variable(link: &str, suffix: &str) -> String {
+    let upper = link.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
+    upper.chain(['_']).chain(suffix.chars()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -50,6 +50,7 @@ const ADMINS_MAY: &[&str] = &[
     "Project ModulesRollback",
     "Project Remove",
     "Project SecretRemove",
+    "Project Links",
 ];
 const SCRIPTS_MAY: &[&str] = &[
     "Scale",

@@ -5,6 +5,7 @@ use disco_core::model::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
     certificate::{AcmeAccount, CertificateAuthority, CertificateChange},
+    change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
     container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource, Packed},
     copies::CopyRecord,
@@ -190,6 +191,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 11] {
         Remove,
         SecretSet { name: "db".into(), sealed: vec![1, 2] },
         SecretRemove("db".into()),
+        Links { service: "blog/web".into(), links: [("db".into(), Some(LinkTarget { service: "blog/web".into(), port: Some(1) }))].into() },
     ];
     changes.map(|change| {
         let name = match change {
@@ -204,6 +206,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 11] {
             Remove => "ProjectChange::Remove",
             SecretSet { .. } => "ProjectChange::SecretSet",
             SecretRemove(_) => "ProjectChange::SecretRemove",
+            Links { .. } => "ProjectChange::Links",
         };
         (name, change)
     })

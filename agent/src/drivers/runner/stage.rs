@@ -14,7 +14,7 @@ use crate::{
         process::ProcessRecord,
         syscall::{HeldChild, Identity, ProcessHandle, Program},
     },
-    model::{container::ImageConfig, secret::TaskSecrets, service::ServiceSpec, task::TaskOrder},
+    model::{container::ImageConfig, link::link_variable, secret::TaskSecrets, service::ServiceSpec, task::TaskOrder},
 };
 use std::{
     collections::BTreeMap,
@@ -227,9 +227,8 @@ pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] 
 pub fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for (name, index) in order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..) {
-        let upper: String = name.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' }).collect();
-        variables.push((format!("{upper}_HOST"), host(name, index)));
-        variables.extend(order.link_ports.get(name).map(|port| (format!("{upper}_PORT"), port.to_string())));
+        variables.push((link_variable(name, "HOST"), host(name, index)));
+        variables.extend(order.link_ports.get(name).map(|port| (link_variable(name, "PORT"), port.to_string())));
     }
     variables
 }

@@ -2,6 +2,7 @@
 
 use super::refusal::invalid;
 use crate::model::{
+    change::LinkTarget,
     command::{Command, ProjectChange},
     project::Project,
     query::{Op, ProjectView, Query, SecretView},
@@ -29,8 +30,16 @@ pub fn write(write: v1::ProjectWrite) -> Result<Op, Status> {
         Wire::Remove(v1::ProjectRemove {}) => ProjectChange::Remove,
         Wire::SecretSet(set) => return Ok(Op::SecretSet { project, name: set.name, value: SecretValue::new(set.value) }),
         Wire::SecretRemove(remove) => ProjectChange::SecretRemove(remove.name),
+        Wire::Links(change) => {
+            ProjectChange::Links { service: change.service, links: change.links.into_iter().map(link).collect::<Result<_, _>>()? }
+        }
     };
     Ok(Op::Command(Command::Project { project, change }))
+}
+
+fn link(v1::LinkChange { name, target, port }: v1::LinkChange) -> Result<(String, Option<LinkTarget>), Status> {
+    let port = port.map(|port| u16::try_from(port).map_err(|_| invalid("port", &port.to_string()))).transpose()?;
+    Ok((name, (!target.is_empty()).then_some(LinkTarget { service: target, port })))
 }
 
 /// # Errors

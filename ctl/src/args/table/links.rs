@@ -1,14 +1,25 @@
 //! The commands for links between services.
 
-use super::{Command, Spec, needs};
-use crate::args::spec::ParsedArguments;
+use super::{Command, Spec, folder::NO_WAIT, needs};
+use crate::args::spec::{Flag, ParsedArguments};
 use crate::terminal::message::Failure;
+use proto::v1::LinkChange;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum LinkCommand {
     Ls,
     Why { service: String, target: String },
+    Change { service: String, links: Vec<LinkChange>, wait: bool },
 }
+
+const TO: Flag = Flag {
+    long: "to",
+    short: Some('t'),
+    value: Some("LINK..."),
+    choices: &[],
+    required: true,
+    help: "[NAME=]TARGET[:PORT], like db=postgres:5432; may be repeated",
+};
 
 pub const SPECS: &[Spec] = &[
     Spec {
@@ -18,6 +29,23 @@ pub const SPECS: &[Spec] = &[
         summary: "list the links between services",
         about: "Shows for each node how many connections its tasks have over each link. `public` stands for the visitors of a public port.",
         parse: |_| Ok(Command::Link(LinkCommand::Ls)),
+    },
+    Spec {
+        words: &["link", "add"],
+        operands: &[needs("SERVICE")],
+        flags: &[TO, NO_WAIT],
+        summary: "let a service call other services, until the next `disco apply`",
+        about: "Replaces the tasks of SERVICE. The new ones reach TARGET as NAME, and have the variables NAME_HOST and NAME_PORT.
+The word `add` may be left out. To keep a link, declare it in cluster.js with `links`.",
+        parse: |w| change(w, w.values("to").iter().map(|text| link(text)).collect::<Result<_, _>>()?),
+    },
+    Spec {
+        words: &["link", "rm"],
+        operands: &[needs("SERVICE"), needs("NAME")],
+        flags: &[NO_WAIT],
+        summary: "remove a link of a service, until the next `disco apply`",
+        about: "Replaces the tasks of SERVICE.",
+        parse: |w| change(w, vec![LinkChange { name: w.required(1), ..LinkChange::default() }]),
     },
     Spec {
         words: &["link", "why"],
@@ -39,6 +67,23 @@ SERVICE may also be one task, like db.3. Ctrl-C ends `disco`.",
     },
 ];
 
+fn change(words: &ParsedArguments, links: Vec<LinkChange>) -> Result<Command, Failure> {
+    if links.is_empty() {
+        return Err(Failure::error("`disco link add` needs a link").hint("for example: disco link -t db=postgres:5432 web"));
+    }
+    Ok(Command::Link(LinkCommand::Change { service: words.required(0), links, wait: !words.switch("no-wait") }))
+}
+
+fn link(text: &str) -> Result<LinkChange, Failure> {
+    let wrong = || Failure::error(format!("`{text}` is not a link")).hint("write [NAME=]TARGET[:PORT], like db=postgres:5432");
+    let (names, port) = match text.split_once(':') {
+        Some((names, port)) => (names, Some(port.parse::<std::num::NonZeroU16>().map_err(|_| wrong())?.get().into())),
+        None => (text, None),
+    };
+    let (name, target) = names.split_once('=').unwrap_or((names.rsplit('/').next().unwrap_or(names), names));
+    if name.is_empty() || target.is_empty() { Err(wrong()) } else { Ok(LinkChange { name: name.into(), target: target.into(), port }) }
+}
+
 fn forward(words: &ParsedArguments) -> Result<Command, Failure> {
     let text = words.required(1);
     let (port, local) = text.split_once(':').unwrap_or((&text, &text));
@@ -56,7 +101,12 @@ mod tests {
 
     #[test]
     fn each_line_means_its_command() {
+        let to = |name: &str, target: &str, port| LinkChange { name: name.into(), target: target.into(), port };
+        let web = |links| Command::Link(LinkCommand::Change { service: "web".into(), links, wait: true });
+        assert!(["db=", "=db", "db:0", "db:x", ""].iter().all(|wrong| link(wrong).is_err()));
         each_line_means([
+            ("link -t DB=pg:5432 -t blog/cache web", web(vec![to("DB", "pg", Some(5432)), to("cache", "blog/cache", None)])),
+            ("link rm web db", web(vec![to("db", "", None)])),
             ("link ls", Command::Link(LinkCommand::Ls)),
             ("link why web db", Command::Link(LinkCommand::Why { service: "web".into(), target: "db".into() })),
             ("forward db 5432", Command::Forward { service: "db".into(), port: 5432, local: 5432 }),

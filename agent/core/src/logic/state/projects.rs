@@ -86,6 +86,7 @@ impl State {
             ProjectChange::ScriptError(error) => self.script_error(project, &error),
             ProjectChange::ScriptLed(term) => self.script_led(project, term),
             ProjectChange::ServiceSet { name, spec } => self.service_set(project, name, *spec),
+            ProjectChange::Links { service, links } => self.service_links(project, service, links),
             ProjectChange::Remove => self.project_remove(project),
             ProjectChange::SecretSet { name, sealed } => self.secret_set(project, name, sealed),
             ProjectChange::SecretRemove(name) => self.secret_remove(project, &name),

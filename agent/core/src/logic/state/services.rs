@@ -5,12 +5,14 @@
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project};
 use crate::model::{
+    change::LinkTarget,
     codec,
     container::Image,
     limits::{
         COMMAND_ARGUMENTS_MAX, EVENT_TEXT_BYTES_MAX, LABELS_MAX, LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX, SERVICE_SPEC_BYTES_MAX,
         SERVICES_MAX, TASKS_MAX,
     },
+    link::{is_link_name, link_variable},
     node::{NodeRecord, NodeState},
     project::Project,
     service::{self, Replicas, Rollout, ServiceRecord, ServiceSpec, single_name, single_of},
@@ -202,6 +204,29 @@ impl State {
         }
         self.event("service.updated", name, &text);
         Outcome::Done
+    }
+
+    /// `disco link add` and `rm`: makes a version of the service with these changes.
+    pub(super) fn service_links(&mut self, project: &Project, service: String, changes: BTreeMap<String, Option<LinkTarget>>) -> Outcome {
+        let Some(mut spec) = self.services.get(&service).map(|known| known.spec().clone()) else { return no_service(&service) };
+        let links = spec.links.get_or_insert_default();
+        for (name, target) in changes {
+            if !is_link_name(&name) {
+                let name = bounded(&name, NAME_BYTES_MAX);
+                return Outcome::refused("invalid", format!("a link's name has letters, digits, `-`, `_` and `.`, not `{name}`"));
+            }
+            match target {
+                Some(target) if !self.services.contains_key(&target.service) => return no_service(&target.service),
+                Some(target) => {
+                    spec.env.extend(target.port.map(|port| (link_variable(&name, "PORT"), port.to_string())));
+                    links.insert(name, target.service);
+                }
+                None if links.remove(&name).is_some() => drop(spec.env.remove(&link_variable(&name, "PORT"))),
+                None => return Outcome::refused("not_found", format!("service `{service}` has no link `{name}`")),
+            }
+        }
+        spec.links.take_if(|links| links.is_empty());
+        self.service_set(project, service, spec)
     }
 
     /// `disco service update`: the service gets a newer image of the same name.

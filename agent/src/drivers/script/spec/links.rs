@@ -6,7 +6,8 @@ use serde_json::Value;
 
 use super::fields::{Fields, cut, map, text, texts};
 use crate::model::{
-    limits::{ADDRESS_BYTES_MAX, LINKS_PER_SERVICE_MAX, NAME_BYTES_MAX},
+    limits::{ADDRESS_BYTES_MAX, LINKS_PER_SERVICE_MAX},
+    link::is_link_name,
     project::Project,
     service::{Replicas, ServiceSpec, is_name},
 };
@@ -39,7 +40,7 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
         return Err(format!("`{at}` has {} links, but at most {LINKS_PER_SERVICE_MAX} are allowed", links.len()));
     }
     for (name, service) in &links {
-        if !is_host(name) {
+        if !is_link_name(name) {
             return Err(format!("`{at}` has the name `{}`: a host name has letters, digits, `-`, `_` and `.`", cut(name)));
         }
         if !is_service(service) {
@@ -47,11 +48,6 @@ fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
         }
     }
     Ok(links)
-}
-
-fn is_host(name: &str) -> bool {
-    let plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
-    !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"
 }
 
 fn is_service(name: &str) -> bool {
