@@ -255,7 +255,7 @@ interface ServiceSpec {
    *  "*.example.org" stands for all names with one more part. `timeout`: how long an answer may take to begin (default 1m). `certificate`: a
    *  secret with a certificate of yours and its key, as PEM; otherwise the cluster orders one (docs/public.md) */
   public?: string | string[] | true | { names: string[]; password?: Secret; timeout?: Duration; certificate?: Secret };
-  /** default: start-first, one at a time, no rollback, 5 min */
+  /** default: start-first, one at a time, rollback only if `health` declares a check, 5 min */
   update?: { order?: "start-first" | "stop-first"; parallel?: number; rollback?: boolean; deadline?: Duration };
 }
 /** The options of a container. They need `image`. */
