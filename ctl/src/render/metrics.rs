@@ -16,6 +16,7 @@ pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
     of_services(&mut page, status, usage);
     of_links(&mut page, usage);
     of_visitors(&mut page, usage);
+    of_certificates(&mut page, status);
     page.0
 }
 
@@ -90,6 +91,13 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
     };
     page.family("disco_requests_total", "Requests of visitors from outside.", each(|count| count.requests));
     page.family("disco_request_errors_total", "Requests that were answered with a status from 500 on.", each(|count| count.errors));
+}
+
+fn of_certificates(page: &mut Page, status: &v1::Status) {
+    let ends = status.certificates.iter().filter_map(|known| Some(([("name", &*known.name)], known.until_ms? / 1000)));
+    page.family("disco_certificate_expiry_timestamp_seconds", "When the certificate of the public name expires.", ends);
+    let failing = status.certificates.iter().map(|known| ([("name", &*known.name)], u8::from(!known.problem.is_empty())));
+    page.family("disco_certificate_failing", "Whether the certificate cannot be ordered or renewed.", failing);
 }
 
 /// The service that calls. Visitors of a public port have none.
@@ -167,9 +175,12 @@ mod tests {
     fn the_text_has_the_form_that_prometheus_reads() {
         let mut status = samples::status();
         status.services = vec![samples::service("web", 2, "done", &[("running", 2, true)])];
+        status.certificates = vec![samples::certificate("valid", Some(9_000), "refused")];
         let text = text(&status, &usage());
         for line in [
             "disco_problems 1",
+            "disco_certificate_expiry_timestamp_seconds{name=\"example.org\"} 9",
+            "disco_certificate_failing{name=\"example.org\"} 1",
             "disco_node_state{node=\"n1\",role=\"manager\",state=\"ready\"} 1",
             "disco_node_state{node=\"n1\",role=\"manager\",state=\"lost\"} 0",
             "disco_node_answers{node=\"n\\\"2\"} 0",

@@ -1,5 +1,5 @@
-//! How much processor time and memory the nodes have used since `disco ui` began, and how many connections they have opened; for at most an
-//! hour.
+//! How much processor time and memory the nodes have used since `disco ui` began, and how many connections and requests they have had; for
+//! at most an hour.
 
 use proto::v1;
 use serde_json::{Value, json};
@@ -12,7 +12,20 @@ const KEPT_MS: u64 = 3_600_000;
 pub struct History {
     points: VecDeque<Point>,
     /// For each link of each node, the number of connections in the node's last answer.
-    counted: BTreeMap<[String; 3], u64>,
+    connections: Counters<3>,
+    /// The same for the requests of each public service.
+    requests: Counters<2>,
+}
+
+#[derive(Default)]
+struct Counters<const N: usize>(BTreeMap<[String; N], u64>);
+
+impl<const N: usize> Counters<N> {
+    /// How much a counter has grown. After a restart, a node counts from 0 again. What was counted before `disco ui` began is not new.
+    fn growth(&mut self, key: [&String; N], count: u64) -> u64 {
+        let before = self.0.insert(key.map(String::clone), count).unwrap_or(count);
+        count.checked_sub(before).unwrap_or(count)
+    }
 }
 
 struct Point {
@@ -21,6 +34,8 @@ struct Point {
     nodes: BTreeMap<String, (u64, u64)>,
     /// New connections over all links.
     connections: u64,
+    /// New requests of visitors.
+    requests: u64,
 }
 
 impl History {
@@ -31,16 +46,17 @@ impl History {
             let busy = percent(&node.node)? / u64::from(node.cpus.max(1));
             Some((node.name.clone(), (busy.min(100), node.memory_used)))
         };
-        let mut connections = 0;
-        for (node, link) in answered().flat_map(|node| node.links.iter().map(move |link| (node, link))) {
-            let key = [&node.node, &link.service, &link.target].map(String::clone);
-            let all = link.opened + link.failed;
-            // After a restart, the node counts from 0 again. What was counted before `disco ui` began is not new.
-            let before = self.counted.insert(key, all).unwrap_or(all);
-            connections += if all >= before { all - before } else { all };
+        let (mut connections, mut requests) = (0, 0);
+        for node in answered() {
+            for link in &node.links {
+                connections += self.connections.growth([&node.node, &link.service, &link.target], link.opened + link.failed);
+            }
+            for count in &node.visitors {
+                requests += self.requests.growth([&node.node, &count.service], count.requests);
+            }
         }
         let nodes = answered().filter_map(one).collect();
-        self.points.push_back(Point { at_ms, nodes, connections });
+        self.points.push_back(Point { at_ms, nodes, connections, requests });
         while self.points.front().is_some_and(|point| point.at_ms + KEPT_MS < at_ms) {
             self.points.pop_front();
         }
@@ -49,7 +65,8 @@ impl History {
     /// The points after `since_ms`.
     pub fn after(&self, since_ms: u64) -> Vec<Value> {
         let new = self.points.iter().filter(|point| point.at_ms > since_ms);
-        new.map(|point| json!({ "at_ms": point.at_ms, "nodes": point.nodes, "connections": point.connections })).collect()
+        new.map(|point| json!({ "at_ms": point.at_ms, "nodes": point.nodes, "connections": point.connections, "requests": point.requests }))
+            .collect()
     }
 }
 
@@ -66,6 +83,7 @@ mod tests {
             cpus: 2,
             memory_used: 7,
             links: vec![link],
+            visitors: vec![v1::VisitorCount { service: "web".into(), requests: 2 * opened, errors: 0 }],
             ..Default::default()
         };
         v1::UsageReply { nodes: vec![node] }
@@ -78,8 +96,8 @@ mod tests {
             history.add(1_000 * second, &usage(opened, answered), |_| Some(50));
         }
         let points = history.after(0);
-        assert_eq!(points[0], json!({ "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "connections": 5 }));
-        assert_eq!(points[1], json!({ "at_ms": 4_000, "nodes": {}, "connections": 0 }));
+        assert_eq!(points[0], json!({ "at_ms": 2_000, "nodes": { "n1": [25, 7] }, "connections": 5, "requests": 10 }));
+        assert_eq!(points[1], json!({ "at_ms": 4_000, "nodes": {}, "connections": 0, "requests": 0 }));
         assert_eq!((&points[2]["connections"], &points[3]["connections"]), (&json!(1), &json!(3)));
         history.add(KEPT_MS + 5_000, &usage(3, true), |_| None);
         assert_eq!(history.after(0).len(), 3);
