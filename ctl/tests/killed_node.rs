@@ -22,7 +22,7 @@ const SERVICES: &str = r#"
   cluster.service("two", { ...server, replicas: 2 });
   cluster.service("one", server);
   const call = "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | /busybox nc -w 5 $name 80 | /busybox grep -q page";
-  const forever = `while :; do ${call} && read -r now _ </proc/uptime && echo $now >>/$name; /busybox usleep 20000; done`;
+  const forever = `while :; do ${call} && file=$name || file=$name.failed; read -r now _ </proc/uptime; echo $now >>/$file; /busybox usleep 20000; done`;
   cluster.service("caller", { image: "app", stop: { signal: "SIGKILL" }, links: ["one", "two"], place: { avoid: ["one", "two"] },
     command: ["/busybox", "sh", "-c", `for name in one two; do (${forever}) & done; wait`] });
 "#;
@@ -96,6 +96,10 @@ fn services_are_soon_back_after_their_node_was_killed() {
             println!("killed node: `{service}` was not reached for {longest:.2} s");
             assert!(longest < promised * SLOWER, "`{service}` was not reached for {longest} s");
         }
+        // Successes in between must not hide that every other connection still goes to the dead node.
+        let last_failure = calls(&project, "two.failed").last().map_or(0.0, |last| (last - killed).max(0.0));
+        println!("killed node: connections to `two` failed for {last_failure:.2} s");
+        assert!(last_failure < PROMISED[0].1, "a connection to `two` failed {last_failure} s after the kill");
         fs::rename(&away, &program).expect("the instance has its own program");
         project.wait_for_managers(3, SOON);
     }

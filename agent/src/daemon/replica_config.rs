@@ -52,7 +52,7 @@ pub fn replica_config(
         // The nodes of the `local` provider have loopback addresses, which no certificate authority can reach.
         authority: match &config.provider {
             Some(ProviderConfig::Local { .. }) => None,
-            Some(ProviderConfig::Aws { .. }) | None => Some(CertificateAuthority::lets_encrypt()),
+            _ => Some(CertificateAuthority::lets_encrypt()),
         },
         clients_max: limits::CLIENTS_MAX,
         timings: timings(config),

@@ -189,6 +189,7 @@ fn nine_stacks_run_together_as_their_files_promise() {
     }
     a_killed_node_loses_nothing(&stacks);
     note("a killed node is back");
+    workers_of_a_lost_node_start_elsewhere(&stacks);
     stacks.project.ok(&["destroy", "--yes"]);
     note("the cluster is gone");
 }
@@ -203,4 +204,21 @@ fn a_killed_node_loses_nothing(stacks: &Stacks) {
     stacks.all_contain(5678, "/healthz", "ok");
     let workers = || stacks.project.tasks("flows-worker").iter().filter(|task| task.state == "running").count();
     wait_until(SOON, "both workers to run again", || workers() == 2, || stacks.project.tell());
+}
+
+/// Kills the node of a worker for good. The new worker's process must start on another node, even if its database was on the lost one.
+fn workers_of_a_lost_node_start_elsewhere(stacks: &Stacks) {
+    let project = &stacks.project;
+    project.wait_for_managers(3, SOON);
+    let workers = project.tasks("flows-worker");
+    let has_database = |task: &&tasks::Task| project.tasks("flows-db").iter().any(|db| db.node == task.node);
+    let lost = &workers.iter().min_by_key(has_database).expect("workers run").address;
+    // Without its program, the node stays dead.
+    let program = project.instance_at(lost).join("discod");
+    fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");
+    kill_together(&project.processes_of(lost));
+    let began = Instant::now();
+    let is_new = |task: &tasks::Task| task.address != *lost && task.pid != 0 && workers.iter().all(|old| old.id != task.id);
+    wait_until(SOON, "a new worker on another node", || project.tasks("flows-worker").iter().any(is_new), || project.tell());
+    println!("stacks: a lost node's worker started elsewhere after {:.1?}", began.elapsed());
 }

@@ -153,3 +153,13 @@ fn prepared_ca_keys_are_replaced_only_if_their_rotation_has_not_begun() {
     world.input(certificates_from(8));
     assert!(!offer_keys(&mut world, 9));
 }
+
+#[test]
+fn a_full_disk_is_a_problem_until_it_has_room_again() {
+    let mut world = World::new();
+    for free in [Some(1 << 20), None] {
+        world.input(Input::DiskFree(free));
+        let problems = world.status(Query::Status).problems;
+        assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
+    }
+}
