@@ -211,7 +211,7 @@ fn workers_of_a_lost_node_start_elsewhere(stacks: &Stacks) {
     let project = &stacks.project;
     project.wait_for_managers(3, SOON);
     let workers = project.tasks("flows-worker");
-    let has_database = |task: &&tasks::Task| project.tasks("flows-db").iter().any(|db| db.node == task.node);
+    let has_database = |task: &&tasks::Task| project.tasks("flows-database").iter().any(|db| db.node == task.node);
     let lost = &workers.iter().min_by_key(has_database).expect("workers run").address;
     // Without its program, the node stays dead.
     let program = project.instance_at(lost).join("discod");

@@ -138,7 +138,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
             "parallelism" => _ = update.insert("parallel".into(), json!(Some(value.number::<u32>()?).filter(|n| *n > 0).unwrap_or(1024))),
             "order" => _ = update.insert("order".into(), json!(value.string()?)),
             "failure_action" if value.string()? == "rollback" => _ = update.insert("rollback".into(), json!(true)),
-            "failure_action" if value.string()? == "pause" => {}
+            "failure_action" if value.string()? == "pause" => _ = update.insert("rollback".into(), json!(false)),
             _ => service.shared.notes.warn(&value.place, format!("`update_config.{field}` of `{}` has no effect", service.name)),
         }
     }
