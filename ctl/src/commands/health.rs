@@ -4,7 +4,7 @@ use super::session::ClusterSession;
 use super::status::healthy;
 use crate::web;
 use async_io::{Async, Timer};
-use futures_lite::{StreamExt as _, stream};
+use futures_lite::{StreamExt as _, future, stream};
 use hyper::{server::conn::http2, service::service_fn};
 use proto::health::health_check_response::ServingStatus;
 use proto::health::health_server::{Health, HealthServer};
@@ -39,11 +39,11 @@ pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mu
     let answer = |socket| {
         let has_asked = Arc::new(AtomicBool::new(false));
         let (server, asked) = (server.clone(), has_asked.clone());
-        let service = service_fn(move |request| {
+        let service = service_fn(move |request: hyper::Request<hyper::body::Incoming>| {
             asked.store(true, Relaxed);
             server.clone().call(request)
         });
-        let mut connection = Box::pin(http.serve_connection(HyperIo(socket), service));
+        let mut connection: future::Boxed<_> = Box::pin(http.serve_connection(HyperIo(socket), service));
         async move {
             if with_timeout(SILENCE_MAX, &mut connection).await.is_none() && has_asked.load(Relaxed) {
                 // An error ends only this connection.
@@ -58,7 +58,7 @@ pub async fn serve(listener: Async<TcpListener>, spawner: &Spawner, session: &Mu
             *newest.0.lock().await = status;
         }
     };
-    futures_lite::future::or(web::accept_each(listener, spawner, CONNECTIONS_MAX, answer), looking).await
+    future::or(web::accept_each(listener, spawner, CONNECTIONS_MAX, answer), looking).await
 }
 
 async fn look(session: &Mutex<ClusterSession>) -> Option<v1::Status> {
