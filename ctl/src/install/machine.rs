@@ -58,6 +58,14 @@ pub struct Found {
     pub stranger: Option<String>,
 }
 
+/// What a node has of the cluster's keys.
+pub struct ClusterKeys {
+    /// The certificates of the CAs that it trusts, as PEM.
+    pub trusted: String,
+    /// It has the keyring.
+    pub is_manager: bool,
+}
+
 /// What an installation changed.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Installed {
@@ -237,6 +245,12 @@ impl Machine {
         Ok(self.as_root("start the node", &command, Vec::new(), QUICK).await?.trim() == "started")
     }
 
+    pub async fn cluster_keys(&self) -> Result<ClusterKeys, SshError> {
+        let command = format!("cd {} && if [ -f keyring ]; then echo manager; fi && head -c 16384 ca.crt", unit::DATA_DIR);
+        let text = self.as_node("read the cluster's certificate", &command, "", Vec::new(), QUICK).await?;
+        Ok(ClusterKeys { is_manager: text.starts_with("manager\n"), trusted: text.trim_start_matches("manager\n").to_owned() })
+    }
+
     /// The text of the node's configuration.
     pub async fn config(&self) -> Result<String, SshError> {
         self.as_root("read the node's configuration", &format!("cat {}", unit::CONFIG), Vec::new(), QUICK).await
@@ -267,6 +281,11 @@ impl Machine {
     pub async fn forward_socket(&self, home: &Path) -> Result<SocketForward, Failure> {
         let command = self.wrapped(&format!("exec {} {} __door {}/control.sock", unit::AS_NODE, unit::PROGRAM, unit::DATA_DIR));
         SocketForward::open(self.session.clone(), command, home).await
+    }
+
+    /// Runs a short script as the user who has logged in. Returns its standard output.
+    pub async fn as_user(&self, what: &str, script: &str) -> Result<String, SshError> {
+        self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
     }
 
     /// Runs a script that is too long for a command line.

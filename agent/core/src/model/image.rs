@@ -1,7 +1,7 @@
 //! Images that people push to the cluster (`disco image push`), so that no registry is needed.
 
 use super::{digest::Digest, project::Project};
-use alloc::{format, string::String};
+use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// A pushed image in the replicated state, which stores it under its full name. Every manager has its files.
@@ -39,4 +39,14 @@ pub fn owner(name: &str) -> Option<Project> {
         true => Some(Project::FIRST),
         false => Project::parse(name.split_once("/./")?.0),
     }
+}
+
+/// A pushed image, as the status shows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ImageView {
+    /// The full name.
+    pub name: String,
+    pub record: PushedImage,
+    /// The services that use the name.
+    pub used_by: Vec<String>,
 }

@@ -5,17 +5,20 @@
 //! leader launches all later machines.
 //!
 //! `notes` is what the folder stores, `changes` compares AWS with what should be there, `first` installs the first machine, and `end`
-//! removes everything. `end` also checks that the credentials are those of the cluster's account.
+//! removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access to
+//! a cluster whose folder is lost.
 
 mod changes;
 mod end;
 mod first;
+mod login;
 mod notes;
 mod prices;
+mod take_over;
 
 use notes::Notes;
 
-use crate::cluster::client::{Roster, TimeLimits};
+use crate::cluster::client::{Roster, TimeLimits, distinct};
 use crate::cluster::ready;
 use crate::folder::context::{ClusterFile, Context, read_small};
 use crate::folder::programs::Program;
@@ -67,7 +70,7 @@ fn failed(what: impl Into<String>) -> impl FnOnce(ProviderError) -> Failure {
     move |error| {
         let failure = Failure::error(what).caused_by(&error);
         let denied = matches!(&error, ProviderError::Cloud { source, .. } if source.code().is_some_and(|code| code.is_denied()));
-        if denied { failure.hint("README.md has the policy that the account needs") } else { failure }
+        if denied { failure.hint("docs/aws.md has the policy that the account needs") } else { failure }
     }
 }
 
@@ -94,7 +97,7 @@ impl Site for Aws {
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
     /// With wrong credentials, the options from client.js are not kept.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
-        let before = Notes::read(&project.context)?;
+        let (before, is_first_run) = (Notes::read(&project.context)?, project.settled.is_none());
         project.take_options(options)?;
         if Notes::read(&project.context)?.ended {
             return Err(
@@ -105,6 +108,7 @@ impl Site for Aws {
             before.write(&project.context)?;
             return Err(failure);
         }
+        take_over::if_needed(project, is_first_run).await?;
         first::close_after_cut(project)
     }
 
@@ -112,13 +116,15 @@ impl Site for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones.
+    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones sooner than
+    /// the leader does.
     fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceSeen| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
             node.is_some_and(|node| managers.ids.iter().any(|id| id.to_string() == node.id))
         };
-        Ok(project.seen()?.into_iter().filter(is_manager).map(reached_at).filter(|address| !address.is_empty()).collect())
+        let of_managers = project.seen()?.into_iter().filter(is_manager).map(reached_at);
+        Ok(distinct(of_managers.chain(status.public_address.clone())))
     }
 
     async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
@@ -151,6 +157,7 @@ impl Site for Aws {
     }
 
     async fn check_is_visible(&self, project: &mut Project) -> Result<(), Failure> {
+        take_over::check_has_access(project)?;
         end::check_is_visible(project).await
     }
 
@@ -184,7 +191,7 @@ impl Site for Aws {
     }
 
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
-        if !context.file(notes::FILE).exists() {
+        if !context.file(notes::FILE).exists() || Notes::read(context)?.taking_over {
             return Ok(None);
         }
         let notes = Notes::change(context, |notes| {
@@ -205,6 +212,10 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 
 /// `cluster.set_key_pair({ private, public })`: `private` is a file, `public` a file or the text of the key.
 fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+    // Only the installation of the first machine needs the key, which may be lost together with the folder.
+    if project.has_taken_over() {
+        return Ok(());
+    }
     let key = project.context.private_key(private)?;
     let line = match public.starts_with("ssh-") {
         true => public.to_owned(),
@@ -424,8 +435,7 @@ fn error_text(error: &ProviderError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// `cluster.attach_ip()`: a public address that stays the same and points to the leader. Until there is a leader, it
-/// points to the first machine.
+/// `cluster.attach_ip()`: a public address that stays the same. It points to the first machine, until the leader moves it.
 fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);
@@ -441,7 +451,7 @@ fn attach(project: &mut Project) -> Result<String, Failure> {
     })?;
     if address.instance.is_none() {
         let first = project.first_instance()?;
-        aws.attach(&first.id, &address.allocation).map_err(failed("cannot attach the public address"))?;
+        aws.attach(&[first.id], &address.allocation).map_err(failed("cannot attach the public address"))?;
     }
     if !known {
         project.progress.line(format!("public address {} now points to the cluster", address.ip));
