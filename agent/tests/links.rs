@@ -303,6 +303,9 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
             {
                 there.trust.set_keyring(is_manager.then_some(&there.keyring)).expect("the node belongs to this cluster");
                 here.peers.report(report(here.node), vec![way.clone()], Vec::new());
+                if believed {
+                    assert!(matches!(here.heard().await, Input::LogSeen(node, _) if node == there.node));
+                }
                 let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("a report is answered") };
                 assert_eq!(
                     (leader.map(|(node, _)| node), managers.len()),

@@ -227,7 +227,7 @@ impl World {
         let calm = |node: &NodeRecord| node.state == NodeState::Ready && node.preference.is_none() && !state.is_leaving(node);
         let memory = |host: usize| self.machines[host].memory().min(MEMORY_COUNTS_MAX);
         // The voter's zone alone may be a reason to replace it, and so may be that it cannot be called.
-        let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id);
+        let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id) || self.was_not_reached(goes.id);
         if self.machines[better].lie.is_some() && calm(goes) && calm(comes) && !has_reason && self.leader() != Some(worse) {
             assert!(memory(better) > memory(worse), "violation: n{worse} lost its seat only because n{better} claims to have more memory");
         }

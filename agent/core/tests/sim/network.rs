@@ -8,7 +8,8 @@ use crate::{
     rng::Rng,
     world::World,
 };
-use std::collections::BTreeSet;
+use disco_core::model::ids::NodeId;
+use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Endpoint {
@@ -24,6 +25,8 @@ pub struct Network {
     pub hidden: BTreeSet<usize>,
     /// Machines have changed their addresses, and people have written new seeds into each disco.toml.
     pub has_moved: bool,
+    /// When a leader's attempt to connect to each node last failed.
+    pub not_reached_at: BTreeMap<NodeId, u64>,
     latest: u64,
 }
 

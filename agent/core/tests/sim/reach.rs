@@ -16,6 +16,8 @@ use disco_core::model::{
 
 /// The other nodes must come to rest within this time. A voter that is lost or cannot be called keeps its seat for up to 60 s of it.
 const WITHOUT_WITHIN_MS: u64 = 150_000;
+/// After the start of a failed attempt to connect, the next one ends within this time.
+const TESTED_AGAIN_MS: u64 = 6_000;
 
 impl World {
     /// Whether a machine accepts no connection from this caller.
@@ -25,6 +27,11 @@ impl World {
 
     pub fn is_hidden(&self, node: NodeId) -> bool {
         self.host_of(node).is_some_and(|host| self.network.hidden.contains(&host))
+    }
+
+    /// Whether the leader may still count the node as unreachable, for example because it has only the node's former address.
+    pub fn was_not_reached(&self, node: NodeId) -> bool {
+        self.network.not_reached_at.get(&node).is_some_and(|at| at + TESTED_AGAIN_MS > self.now)
     }
 
     /// Gives new addresses to this machine, or to all machines at once. Their processes start again.
@@ -58,6 +65,9 @@ impl World {
             None => Some(Obstacle::NoConnection),
         };
         let obstacle = obstacle.filter(|_| self.mutant != Some(Mutant::NeverUnreachable));
+        if obstacle.is_some() {
+            self.network.not_reached_at.insert(node, self.now);
+        }
         let life = Some(self.machines[host].life);
         let takes = if obstacle.is_none() { (1, 50) } else { (1, 3_000) };
         self.later(takes, Event::Tell { host, life, input: Input::Tested { node, address, obstacle } });

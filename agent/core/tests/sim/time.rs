@@ -95,6 +95,11 @@ impl World {
         }
         let Some(replica) = self.replica(host) else { return };
         let new: Vec<u64> = replica.state().instances.keys().map(|operation| operation.index).collect();
+        // The state ignores the stamp of a repeated request, so later stamps need not pass it.
+        let stamp_ms = replica.state().stamp_ms;
+        if let Some((newest, _)) = self.times.newest.as_mut().filter(|_| !entries.is_empty()) {
+            *newest = stamp_ms.min(*newest);
+        }
         for index in new {
             self.times.launched.entry(index).or_insert(self.now);
         }

@@ -10,7 +10,7 @@ use crate::{
         authority::Authorities,
         ids::NodeId,
         io::Input,
-        query::{ManagerAddress, Report},
+        query::{LogFacts, ManagerAddress, Report},
         report::DOUBLED,
         task::Orders,
     },
@@ -137,7 +137,10 @@ async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Sta
     let mut client = peers.channel_to(visit).peer_client();
     let reply = client.report(to_proto::report(report)).await?.into_inner();
     if let Some(node) = visit.way.node {
-        peers.0.replica.report(Input::LogSeen(node, from_proto::records("log", &reply.log)?));
+        let mut log: LogFacts = from_proto::records("log", &reply.log)?;
+        // An older build says nothing about its log. Only a leader names both the leader and the managers.
+        log.leads |= !reply.leader.is_empty() && !reply.managers.is_empty();
+        peers.0.replica.report(Input::LogSeen(node, log));
     }
     answered(reply)
 }

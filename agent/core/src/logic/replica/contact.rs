@@ -68,6 +68,10 @@ impl Contact {
         Contact { managers, removed, next_report: now, ..Contact::default() }
     }
 
+    pub(super) fn report_at_once(&mut self) {
+        self.next_report = 0;
+    }
+
     pub(super) fn enlisted_by(&mut self, node: NodeId) {
         self.enlisted_by = Some(node);
     }
@@ -135,7 +139,7 @@ impl Replica {
         authorities: Authorities,
     ) {
         let asked_at = self.contact.asked_at.take();
-        self.returning.report_ended(leader.is_some());
+        self.returning.report_ended(asked_at, leader.is_some());
         if leader.is_some() {
             if let Some(asked_at) = asked_at {
                 let took = u32::try_from(self.now.mono - asked_at).unwrap_or(u32::MAX);

@@ -214,6 +214,7 @@ impl Replica {
         consensus.set_reluctant(self.config.on_trial.is_some());
         self.returning = Returning::default();
         self.returning.ask(self.now.mono);
+        self.contact.report_at_once();
         self.consensus = Some(consensus);
         Ok(())
     }

@@ -59,6 +59,16 @@ impl Replica {
         }
     }
 
+    /// Orders a node to give up a seat that it reports, although the state does not assign this seat to it.
+    pub(super) fn discharge_stray(&mut self, node: NodeId, member: MemberId) {
+        let now = self.now.mono;
+        let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::Discharge(member), now));
+        let in_group = self.consensus.as_ref().is_some_and(|c| c.membership().contains(member));
+        if free && !in_group && self.state.node_of_member(member).is_none() {
+            self.call(Call::Discharge { node, member });
+        }
+    }
+
     pub(super) fn hear_other_leader(&mut self, node: NodeId) {
         let now = self.now.mono;
         if let Some(leading) = &mut self.leading {

@@ -40,24 +40,24 @@ struct Asking {
     /// When the waiting times begin. It may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
-    /// A report has tried all addresses, and has found no leader.
-    has_tried_all: bool,
+    /// When the last report began, if it has tried all addresses and has found no leader.
+    tried_at: Option<u64>,
 }
 
 impl Returning {
     /// Begins to ask. Before `since`, only the answer of a leader ends this.
     pub(super) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
-        self.asking = Some(Asking { since, answered: BTreeSet::new(), has_tried_all: false });
+        self.asking = Some(Asking { since, answered: BTreeSet::new(), tried_at: None });
     }
 
     pub(super) fn is_asking(&self) -> bool {
         self.asking.is_some()
     }
 
-    pub(super) fn report_ended(&mut self, has_leader: bool) {
+    pub(super) fn report_ended(&mut self, began: Option<u64>, has_leader: bool) {
         if let Some(asking) = &mut self.asking {
-            asking.has_tried_all = !has_leader;
+            asking.tried_at = began.filter(|_| !has_leader);
         }
     }
 }
@@ -86,8 +86,8 @@ impl Replica {
                     returning.preferred = (returning.preferred.0.max(log.last), self.now.mono + PREFERRED_MS);
                 }
             }
-            // A leader from before a recovery knows nothing about this member's promises.
-            if log.leads && log.epoch >= self.state.epoch {
+            // A leader from before a recovery knows nothing about this member's promises. An older build sends no term and no epoch.
+            if log.leads && (log.epoch >= self.state.epoch || log.term == 0) {
                 returning.asking = None;
             }
         }
@@ -124,7 +124,9 @@ impl Replica {
             return false;
         }
         let mut members = self.state.nodes.values().filter(|node| node.member.is_some() && node.id != self.config.node);
-        let is_complete = asking.has_tried_all && (waited_ms >= WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
+        // An earlier report may have tried a member just before that member started.
+        let is_complete =
+            asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
         is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
     }
 
