@@ -99,6 +99,8 @@ impl Notices {
         let more = begun.split_off(room).len();
         let is_first = posted.is_none();
         if begun.is_empty() && ended.is_empty() && !is_first {
+            // The problem of the failed post has ended, so no further attempt would end the failure.
+            self.failure = None;
             return None;
         }
         then.extend(begun.iter().map(|problem| (problem.about.clone(), problem.text.clone())));

@@ -41,8 +41,9 @@ impl State {
         let (next, new) = (service.spec(), image(service.spec())?);
         let is_replaced =
             task.wanted && task.version != service.version && service.roll == Rollout::InProgress && self.desired(service) > 0;
-        // A volume that does not exist yet may be made on this node.
-        let stays_here = next.data().any(|name| self.volume(name).is_none_or(|volume| volume.node == task.node));
+        // Another service may make a shared volume on this node at any moment.
+        let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
+        let stays_here = next.data().any(|name| self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node));
         let needs_room = next.memory.is_some() || next.cpus_milli.is_some() || next.has_public_port();
         let is_here = image(service.specs.get(&task.version)?).as_ref() == Some(&new);
         let next = NextImage { task: task.number, version: service.version, image: new };
