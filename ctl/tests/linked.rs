@@ -6,7 +6,7 @@ mod common;
 mod tasks;
 
 use agent::drivers::pki::sha256;
-use common::{DISCO, Project, kill, text, wait_until};
+use common::{Project, kill, text, wait_until};
 use serde_json::json;
 use std::{
     fs,
@@ -86,11 +86,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     let callers: Vec<&str> = web["tasks"].as_array().expect("a list").iter().filter_map(|task| task["id"].as_str()).collect();
     assert_eq!(callers.len(), 3);
     for caller in callers {
-        let run = |script: &str| {
-            let mut command = Command::new(DISCO);
-            command.arg("--dir").arg(project.path()).args(["exec", caller, "--", "sh", "-c", script]).stdin(Stdio::null());
-            command.output().expect("disco starts")
-        };
+        let run = |script: &str| project.disco(&["exec", caller, "--", "sh", "-c", script]);
         // busybox's wget crashes if it is linked statically with glibc.
         let get = |host: &str| text(&run(&format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {host} 5432")).stdout);
         wait_until(SOON, &format!("{caller} to reach db"), || get("db").ends_with("data\n"), || project.tell());

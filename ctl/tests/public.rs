@@ -190,9 +190,9 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
         kill(*pid);
     }
-    for ingress in &ingresses {
-        wait_until(SOON, &format!("{ingress} to show the page again"), || is_page(&get(ingress, "example.org")), || project.tell());
-    }
+    // The nodes may choose other ports now, because other clusters on this machine take and free them.
+    let shows_page = || self::ingresses(&project).iter().filter(|ingress| is_page(&get(ingress, "example.org"))).count() == 3;
+    wait_until(SOON, "each node to show the page again", || !all.iter().any(|pid| is_running(*pid)) && shows_page(), || project.tell());
     declare(&project, "replicas: 1");
     project.ok(&["apply", "--yes"]);
     let all = processes(project.path());

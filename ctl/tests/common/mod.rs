@@ -61,7 +61,7 @@ impl Project {
 
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(DISCO);
-        command.args(args).arg("--dir").arg(self.path()).env("NO_COLOR", "1").stdin(Stdio::null());
+        command.arg("--dir").arg(self.path()).args(args).env("NO_COLOR", "1").stdin(Stdio::null());
         command
     }
 

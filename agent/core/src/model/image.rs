@@ -50,3 +50,16 @@ pub struct ImageView {
     /// The services that use the name.
     pub used_by: Vec<String>,
 }
+
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum ImageNews {
+    /// How much of the image the node has.
+    #[n(0)]
+    Percent(#[n(0)] u8),
+    /// The node has the whole image.
+    #[n(1)]
+    There,
+    /// The reason why the image cannot be fetched, as text for people.
+    #[n(2)]
+    Failed(#[n(0)] String),
+}

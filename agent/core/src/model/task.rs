@@ -13,7 +13,7 @@ use super::{
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-pub use super::ids::TaskNumber;
+pub use super::{ids::TaskNumber, image::ImageNews};
 
 /// A task in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -365,19 +365,6 @@ pub enum TaskEvent {
     /// The TCP ports on which the running task listens in its own network. The runtime reports them when they have changed.
     #[n(20)]
     Listening(#[n(0)] Vec<u16>),
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum ImageNews {
-    /// How much of the image the node has.
-    #[n(0)]
-    Percent(#[n(0)] u8),
-    /// The node has the whole image.
-    #[n(1)]
-    There,
-    /// The reason why the image cannot be fetched, as text for people.
-    #[n(2)]
-    Failed(#[n(0)] String),
 }
 
 /// Calls for the runtime driver. At least one `TaskEvent` follows each call, except `Pause`, `Forget` and `Secrets`.
