@@ -16,7 +16,7 @@ use disco_core::{
     model::{
         ids::{MemberId, NodeId, Ticket},
         io::Input,
-        query::{Answer, ManagerAddress, Principal, Report, Request},
+        query::{Answer, LogFacts, ManagerAddress, Principal, Report, Request},
         report::DOUBLED,
         token::ShownToken,
     },
@@ -304,6 +304,11 @@ impl World {
             report.boot = 0;
         }
         let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == Supported::NONE);
+        if self.mutant == Some(Mutant::ForgottenVote) && is_starting {
+            // The answers of the other voters would make up for the forgotten vote.
+            let input = Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });
+            self.at(self.now, Event::Tell { host, life: Some(life), input });
+        }
         if self.mutant == Some(if report.leads { Mutant::LeaderDoesNotAsk } else { Mutant::StartsWithoutAsking })
             && (report.leads || is_starting)
         {

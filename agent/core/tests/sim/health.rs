@@ -125,7 +125,8 @@ impl Truth {
         let node = state.nodes.get(&task.node).filter(|node| node.state == NodeState::Ready && is_old(node.since_ms));
         let is_steady = node.is_some() && self.runs_since.get(&number).is_some_and(|since| is_old(*since));
         // Without room for old and new copies side by side, an old one stops first.
-        let has_room = state.nodes.values().any(|node| is_old(node.since_ms) && suits(state, service, node, None));
+        let has_room =
+            state.nodes.values().any(|node| is_old(node.since_ms) && !state.is_leaving(node) && suits(state, service, node, None));
         if !is_update || !start_first || !is_steady || !has_room || service.spec().replicas == Replicas::EveryNode {
             return;
         }

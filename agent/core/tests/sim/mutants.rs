@@ -24,7 +24,7 @@ macro_rules! mutants {
 }
 
 mutants! {
-    // A crash restores the hard state before the last one: the node forgets a vote.
+    // A crash restores the hard state before the last one: the node forgets a vote. It does not wait for the other voters either.
     ForgottenVote "forgotten-vote" |o| { votes(o); o.crash_after_vote = 300 },
     // The store reports a batch as durable before it is.
     EarlyPersisted "early-persisted" |o| { group(o); crashes(o); o.disk_ms.1 = o.disk_ms.1.max(20) },

@@ -176,7 +176,7 @@ fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) ->
     let keeps = |task: &TaskRecord| {
         let Some(user) = state.services.get(&task.service) else { return false };
         let given_up = |name: &str| needs(name) && !user.spec().data().any(|declared| declared == name);
-        task.node == node.id && user.name != service.name && user.specs[&task.version].data().any(given_up)
+        task.node == node.id && user.name != service.name && user.specs.get(&task.version).is_some_and(|spec| spec.data().any(given_up))
     };
     let is_elsewhere = |name: &str| state.volume(name).is_some_and(|volume| volume.node != node.id);
     !service.spec().data().any(is_elsewhere) && !state.tasks.values().any(keeps)

@@ -266,6 +266,8 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
                 Some(_) => decisions.push(Decision::Propose(Command::MemberClear(node.id))),
                 // The machine has ended, and a person has not given up its volumes yet.
                 None if input.state.keeps_data(node.id).is_some() => {}
+                // The node may be the only manager that a worker knows. It must stay until it has named this leader to the worker.
+                None if input.is_alive(node) && waits_for_a_worker(input) => {}
                 None => decisions.push(Decision::Propose(Command::NodeRemove(node.id))),
             }
             continue;
@@ -286,4 +288,10 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
             decisions.push(Decision::Call(Call::Discharge { node: node.id, member }));
         }
     }
+}
+
+/// Whether a worker has not reported to this leader yet. A worker that stays silent soon counts as lost.
+fn waits_for_a_worker(input: &PlanInput) -> bool {
+    let mut workers = input.state.nodes.values().filter(|node| node.member.is_none() && !input.state.is_leaving(node));
+    workers.any(|node| input.is_alive(node) && !input.observed.has_heard(node.id))
 }

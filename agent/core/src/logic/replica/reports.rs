@@ -132,7 +132,8 @@ impl Replica {
         }
         if !self.leads_settled() {
             // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would end tasks, so send none.
-            let answer = self.unavailable();
+            // But the node must learn who leads.
+            let answer = Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() };
             return self.reply(ticket, answer);
         }
         if let Some(member) = stray_seat {
