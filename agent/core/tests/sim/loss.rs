@@ -85,7 +85,15 @@ fn live_on(world: &mut World, loss: &Loss) {
     }
     world.recover();
     world.counts.add(Count::Recoveries);
+    give_seeds_if_needed(world);
     come_back(world, loss, back);
+}
+
+/// A member that has never heard of the node that continues cannot find it. Then the person gives the nodes new seeds.
+fn give_seeds_if_needed(world: &mut World) {
+    let Some(node) = world.recovering.map(|host| world.machines[host].identity.node) else { return };
+    let is_stranger = |host| world.replica(host).is_some_and(|replica| replica.applied() > 0 && !replica.state().nodes.contains_key(&node));
+    world.network.has_moved |= up(world).into_iter().any(is_stranger);
 }
 
 /// Lets a survivor continue alone again, if necessary. A membership change may have been in progress when the majority was lost. The

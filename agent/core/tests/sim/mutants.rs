@@ -103,7 +103,7 @@ mutants! {
     // The runtime reports an image as fetched when the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
     // The same for the image of a service's next version, while the present task still runs.
-    NextImageTooEarly "next-image-too-early" |o| { containers(o); o.whim_every_ms = 1_000 },
+    NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
     // The runtime fetches the image, but not the files from beside cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
     // The state says that the volumes of a lost node are on another node.
@@ -115,7 +115,7 @@ mutants! {
     // The runtime reports the end of a task with volumes as soon as it has asked the task to end.
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
     // A copy takes the place of a volume, and the tasks that write to the old one keep running.
-    CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); o.whim_every_ms = 500 },
+    CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // An older runtime does not check the tasks, so they count as running after their grace.
@@ -187,6 +187,13 @@ fn loss(options: &mut Options) {
 fn calm(options: &mut Options) {
     options.heal();
     (options.crash_all, options.shutdown, options.refuse_every_ms, options.capacity) = (0, 0, 0, 0);
+}
+
+/// A long history in which little else happens than changes of the services.
+fn many_whims(options: &mut Options) {
+    calm(options);
+    (options.safety_ms, options.clients, options.think_ms, options.value_bytes) = (90_000, 1, 2_000, 8);
+    (options.health, options.waits, options.secrets, options.public) = (false, false, false, false);
 }
 
 fn crashes(options: &mut Options) {

@@ -74,10 +74,13 @@ impl State {
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
+                // Tasks of a removed service with this name may still run. They must not seem to have the new spec.
+                let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(7));
+                let version = former.unwrap_or(0) + 1;
                 let record = ServiceRecord {
                     name: name.clone(),
-                    version: 1,
-                    specs: BTreeMap::from([(1, spec)]),
+                    version,
+                    specs: BTreeMap::from([(version, spec)]),
                     replicas_by_hand: None,
                     roll: Rollout::InProgress,
                     last_completed: None,
@@ -88,7 +91,7 @@ impl State {
                 };
                 self.services.insert(name.clone(), record);
                 self.number_users();
-                self.event("service.updated", &name, "version 1");
+                self.event("service.updated", &name, &format!("version {version}"));
             }
         }
     }
