@@ -24,7 +24,7 @@ use disco_core::{
 use std::rc::Rc;
 
 /// The same limit as in the daemon (`drivers/peers/report.rs`).
-const REPORT_TRIES_MAX: usize = 12;
+const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 

@@ -120,9 +120,10 @@ impl Truth {
         let Some(service) = state.services.get(&task.service) else { return };
         let is_update = service.roll == Rollout::InProgress && task.version != service.version;
         let start_first = service.spec().update.start_first && service.spec().may_overlap();
-        // The plan may have a reason that has passed meanwhile: the task did not run, or its node was lost.
+        // The plan may have a reason that has passed meanwhile: the task did not run, or its node was lost. A node that leaves is a reason, too.
         let is_old = |since_ms: u64| since_ms + PLAN_IS_LATE_MS < state.stamp_ms;
-        let node = state.nodes.get(&task.node).filter(|node| node.state == NodeState::Ready && is_old(node.since_ms));
+        let node =
+            state.nodes.get(&task.node).filter(|node| node.state == NodeState::Ready && !state.is_leaving(node) && is_old(node.since_ms));
         let is_steady = node.is_some() && self.runs_since.get(&number).is_some_and(|since| is_old(*since));
         // Without room for old and new copies side by side, an old one stops first.
         let has_room =

@@ -19,8 +19,8 @@ use proto::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// How many nodes one report tries. The replica soon starts the next report.
-const TRIES_MAX: usize = 12;
+/// How many addresses one report tries. The seeds must get their turn, even if each manager has several former addresses.
+const TRIES_MAX: usize = 32;
 
 /// A leader that does not answer at the address that it advertises, but at one of this node's seeds.
 pub(super) struct Detour {

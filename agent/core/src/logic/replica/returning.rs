@@ -146,7 +146,8 @@ impl Replica {
     /// Why this member does not lead, as text for people, if its data is the reason.
     pub(super) fn why_behind(&self) -> Option<String> {
         let (name, needed) = (&self.config.name, self.returning.committed.index);
-        self.is_behind().then(|| {
+        // A member that hears a leader gets the entries in a moment.
+        (self.is_behind() && self.leaderless_for_ms() >= WAITS_MS).then(|| {
             format!(
                 "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \
                  these managers and run `disco recover`"
