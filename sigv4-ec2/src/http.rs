@@ -66,13 +66,17 @@ pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent,
         }
         tls = tls.root_certs(RootCerts::new_with_certs(&found));
     }
+    Ok(agent_with(tls.build(), ATTEMPT_MAX.min(time_limit)))
+}
+
+pub(crate) fn agent_with(tls: TlsConfig, attempt_max: Duration) -> Agent {
     let config = Agent::config_builder()
-        .tls_config(tls.build())
+        .tls_config(tls)
         .http_status_as_error(false)
         .max_redirects(0)
         .max_redirects_will_error(false)
         .timeout_connect(Some(CONNECT_MAX))
-        .timeout_global(Some(ATTEMPT_MAX.min(time_limit)))
+        .timeout_global(Some(attempt_max))
         .max_response_header_size(16 << 10)
         .input_buffer_size(16 << 10)
         .output_buffer_size(16 << 10)
@@ -80,7 +84,7 @@ pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent,
         .max_idle_connections_per_host(1)
         .user_agent(concat!("sigv4-ec2/", env!("CARGO_PKG_VERSION")))
         .build();
-    Ok(config.into())
+    config.into()
 }
 
 /// Sends a signed request.

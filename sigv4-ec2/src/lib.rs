@@ -76,6 +76,7 @@ mod ops;
 mod public_key;
 mod reply;
 mod retry;
+mod s3;
 mod sign;
 mod time;
 mod unreachable;
@@ -98,6 +99,7 @@ pub use ops::{
     tags::Tagged,
 };
 pub use public_key::{PublicKey, PublicKeyError};
+pub use s3::{Objects, S3};
 pub use sign::{FORM, Request, Scope, SignError, Signed, Style, sign, sign_query};
 pub use time::{Clock, SystemClock};
 

@@ -36,6 +36,10 @@ impl<'a, 't> Element<'a, 't> {
         Some(Element { action: self.action, node })
     }
 
+    pub(crate) fn children(self, name: &str) -> impl Iterator<Item = Element<'a, 't>> {
+        self.named(name).map(move |node| Element { action: self.action, node })
+    }
+
     /// The element at the end of a path of names.
     pub(crate) fn at(self, path: &[&str]) -> Option<Element<'a, 't>> {
         path.iter().try_fold(self, |element, name| element.child(name))

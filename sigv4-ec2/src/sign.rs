@@ -103,6 +103,17 @@ pub fn sign_query(url: &str, form: &[u8], credentials: &Credentials, region: &st
 /// # Errors
 /// [`SignError::Request`] if the address or a header is malformed.
 pub fn sign(request: &Request<'_>, credentials: &Credentials, scope: &Scope<'_>, style: Style) -> Result<Signed, SignError> {
+    sign_body(request, SignableBody::Bytes(request.body), credentials, scope, style)
+}
+
+/// Signs a request with `body` in place of its own, which may be only a digest.
+pub(crate) fn sign_body(
+    request: &Request<'_>,
+    body: SignableBody<'_>,
+    credentials: &Credentials,
+    scope: &Scope<'_>,
+    style: Style,
+) -> Result<Signed, SignError> {
     let refused = |source| SignError::Request { url: request.url.to_owned(), source };
     let identity = AwsCredentials::new(&credentials.key, &credentials.secret, credentials.token.clone(), None, "sigv4-ec2").into();
     let params = SigningParams::builder()
@@ -114,7 +125,6 @@ pub fn sign(request: &Request<'_>, credentials: &Credentials, scope: &Scope<'_>,
         .build()
         .map_err(|source| SignError::Scope { region: scope.region.to_owned(), source })?
         .into();
-    let body = SignableBody::Bytes(request.body);
     let signable = SignableRequest::new(request.method, request.url, request.headers.iter().copied(), body).map_err(refused)?;
     let (instructions, signature) = aws_sign(signable, &params).map_err(refused)?.into_parts();
     let headers = instructions.headers().map(|(name, value)| (name.to_owned(), value.to_owned())).collect();

@@ -10,4 +10,5 @@ mod identity;
 mod operations;
 mod readback;
 mod running;
+mod s3;
 mod setup;

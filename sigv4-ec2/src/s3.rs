@@ -1,0 +1,170 @@
+//! The four calls of S3 that keep files: PutObject, GetObject, ListObjectsV2 and DeleteObject (Amazon S3 API Reference).
+//!
+//! The bucket's name is a part of the path, which other storages with this API understand too. All four calls can be repeated without harm.
+
+use crate::{
+    Credentials, Request, Scope, Style, http,
+    reply::{self, Element},
+    sign::sign_body,
+};
+use aws_sigv4::http_request::SignableBody;
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read, Seek},
+    time::{Duration, SystemTime},
+};
+use ureq::{Agent, tls::TlsConfig};
+
+const STYLE: Style = Style { encode_path_twice: false, normalize_path: false, body_digest_header: true, sign_session_token: true };
+/// Enough for 16 MiB at 30 kB a second.
+const ATTEMPT_MAX: Duration = Duration::from_secs(600);
+/// The waits before the second attempt and the later ones, in seconds.
+const WAITS: [u64; 3] = [1, 3, 9];
+/// Objects in one page of a list, and the length of such a page or of an error.
+const PAGE: u32 = 200;
+const TEXT_BYTES_MAX: u64 = 1 << 20;
+
+/// A client for one bucket. Its calls block.
+#[derive(Debug)]
+pub struct S3 {
+    agent: Agent,
+    url: String,
+    region: String,
+    credentials: Credentials,
+}
+
+/// One page of a list.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Objects {
+    /// Keys and lengths.
+    pub objects: Vec<(String, u64)>,
+    /// The token of the next page, if there is one.
+    pub next: Option<String>,
+}
+
+struct Call<'a> {
+    method: &'static str,
+    url: String,
+    /// The first byte, and the number of bytes.
+    range: Option<(u64, u64)>,
+    /// With its SHA-256.
+    body: Option<(&'a File, &'a str)>,
+}
+
+impl S3 {
+    /// `endpoint`: like `https://s3.eu-central-1.amazonaws.com`.
+    pub fn new(endpoint: &str, region: &str, bucket: &str, credentials: Credentials) -> S3 {
+        let agent = http::agent_with(TlsConfig::default(), ATTEMPT_MAX);
+        S3 { agent, url: format!("{endpoint}/{}", encoded(bucket, b"")), region: region.to_owned(), credentials }
+    }
+
+    /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
+    ///
+    /// # Errors
+    /// The storage refuses, or cannot be reached.
+    pub fn put(&self, key: &str, file: &File, sha256: &str) -> io::Result<()> {
+        self.call(&Call { body: Some((file, sha256)), ..self.about("PUT", key) }).map(drop)
+    }
+
+    /// Reads `length` bytes, which must not be 0, or fewer if the object ends before.
+    ///
+    /// # Errors
+    /// As for `put`; `NotFound` if the bucket has no such object.
+    pub fn get(&self, key: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.call(&Call { range: Some((from, length)), ..self.about("GET", key) })
+    }
+
+    /// Succeeds if there is no such object.
+    ///
+    /// # Errors
+    /// As for `put`.
+    pub fn delete(&self, key: &str) -> io::Result<()> {
+        match self.call(&self.about("DELETE", key)) {
+            Err(error) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(()),
+        }
+    }
+
+    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the page before.
+    ///
+    /// # Errors
+    /// As for `put`, or the answer is no list.
+    pub fn list(&self, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
+        const ACTION: &str = "ListObjectsV2";
+        let page = page.map(|token| format!("continuation-token={}&", encoded(token, b""))).unwrap_or_default();
+        let url = format!("{}?{page}list-type=2&max-keys={PAGE}&prefix={}", self.url, encoded(prefix, b""));
+        let text = String::from_utf8(self.call(&Call { method: "GET", url, range: None, body: None })?).map_err(io::Error::other)?;
+        let read = || -> Result<Objects, crate::Error> {
+            let document = reply::parse(ACTION, &text)?;
+            let list = Element::root(ACTION, &document);
+            let objects = list.children("Contents").map(|object| Ok((object.need("Key")?, object.need_parsed("Size")?)));
+            let next = list.need_parsed::<bool>("IsTruncated")?.then(|| list.need("NextContinuationToken")).transpose()?;
+            Ok(Objects { objects: objects.collect::<Result<_, crate::Error>>()?, next })
+        };
+        read().map_err(io::Error::other)
+    }
+
+    fn about(&self, method: &'static str, key: &str) -> Call<'static> {
+        Call { method, url: format!("{}/{}", self.url, encoded(key, b"/")), range: None, body: None }
+    }
+
+    fn call(&self, call: &Call<'_>) -> io::Result<Vec<u8>> {
+        let mut waits = WAITS.into_iter();
+        loop {
+            let error = match self.attempt(call) {
+                Ok((200, _)) if call.range.is_some_and(|(from, _)| from > 0) => {
+                    return Err(io::Error::other(format!("{} cannot send a part of an object", self.url)));
+                }
+                Ok((200..300, bytes)) => return Ok(bytes),
+                Ok((416, _)) if call.range.is_some() => return Ok(Vec::new()),
+                Ok((status @ (408 | 429 | 500..), text)) => self.refusal(status, &text),
+                Ok((status, text)) => return Err(self.refusal(status, &text)),
+                Err(error) => io::Error::other(format!("cannot reach {}: {error}", self.url)),
+            };
+            std::thread::sleep(Duration::from_secs(waits.next().ok_or(error)?));
+        }
+    }
+
+    /// Returns the status and the body of the answer.
+    fn attempt(&self, call: &Call<'_>) -> Result<(u16, Vec<u8>), Box<dyn std::error::Error>> {
+        let body = call.body.map_or(SignableBody::Bytes(&[]), |(_, digest)| SignableBody::Precomputed(digest.to_owned()));
+        let scope = Scope { region: &self.region, service: "s3", at: SystemTime::now() };
+        let signed =
+            sign_body(&Request { method: call.method, url: &call.url, headers: &[], body: &[] }, body, &self.credentials, &scope, STYLE)?;
+        let mut request = ureq::http::Request::builder().method(call.method).uri(&call.url);
+        for (name, value) in &signed.headers {
+            request = request.header(name, value);
+        }
+        if let Some((from, length)) = call.range {
+            request = request.header("range", format!("bytes={from}-{}", from.saturating_add(length).saturating_sub(1)));
+        }
+        let mut response = match call.body {
+            Some((mut file, _)) => {
+                file.rewind()?;
+                self.agent.run(request.header("content-type", "application/octet-stream").body(file)?)?
+            }
+            None => self.agent.run(request.body(())?)?,
+        };
+        let max = call.range.filter(|_| response.status().is_success()).map_or(TEXT_BYTES_MAX, |(_, length)| length);
+        let mut bytes = Vec::with_capacity(response.body().content_length().unwrap_or(0).min(max) as usize);
+        // One byte more: the connection is used again only if its answer was read to the end.
+        response.body_mut().as_reader().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
+        bytes.truncate(max as usize);
+        Ok((response.status().as_u16(), bytes))
+    }
+
+    fn refusal(&self, status: u16, text: &[u8]) -> io::Error {
+        let text = String::from_utf8_lossy(text);
+        let document = reply::parse("S3", &text).ok();
+        let [code, message] = ["Code", "Message"].map(|name| Element::root("S3", document.as_ref()?).string(name));
+        let kind = if code.as_deref() == Some("NoSuchKey") { ErrorKind::NotFound } else { ErrorKind::Other };
+        let why: String = [code, message].into_iter().flatten().map(|part| format!(": {part}")).collect();
+        io::Error::new(kind, format!("{} answers {status}{why}", self.url))
+    }
+}
+
+/// Percent-encoding as Signature Version 4 demands it. `also`: further bytes that stay.
+fn encoded(text: &str, also: &[u8]) -> String {
+    let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
+    text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()
+}
