@@ -160,8 +160,13 @@ declare class Cluster {
   service(name: string): Service;
   /** Declares all services of a Compose file: import stack from "./compose.yaml"; cluster.stack(stack). The service `db` of the stack `blog` is called `blog-db`. */
   stack(stack: Stack): void;
-  /** In configure(): `backup: true` means that this volume is copied to another node every night. */
-  volume(name: string, options: { backup: boolean }): void;
+  /** In configure(): how this volume is copied (docs/backups.md). Default: every night; `false`: only by `disco volume backup`.
+   *  `every`: default "1d", at least "15m". `before`: a command that runs in the volume's service first. `pause`: how long the services may be
+   *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out. */
+  volume(name: string, options: { backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+  /** In configure(): where the copies of this project's volumes go; default "node". `endpoint`: default Amazon's for `region`, whose default is
+   *  "us-east-1". `key`: holds ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3"). `rate`: bytes a second for each copy; default "20MiB". */
+  backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
   on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }
@@ -181,6 +186,7 @@ type EventName =
   | "service.updated" | "service.degraded" | "service.healthy"
   | "task.started" | "task.exited"
   | "volume.created" | "volume.removed" | "volume.restored" | "volume.deleted" // given up; brought back; its data was deleted
+  | "volume.moved" | "volume.not_moved" | "volume.not_copied" | "volume.not_restored" // `text` says where to, or why not
   | "image.pushed" | "image.removed"
   | "cluster.scaled" | "cluster.below_min" | "cluster.recovered" | "cluster.at_min" | "cluster.destroyed" | "cluster.clock"
   | "script.reloaded" | "script.failed"

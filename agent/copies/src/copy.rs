@@ -56,8 +56,8 @@ pub fn copy(
         draft: None,
         since: parent.as_ref().map_or(Time::default(), |(_, snapshot)| snapshot.time),
     };
-    copy.read_running()?;
-    let ((tree, counts), paused) = copy.read_paused(pause)?;
+    let running = copy.read_running()?;
+    let ((tree, counts), paused) = if options.pause_max.is_zero() { (running, Duration::ZERO) } else { copy.read_paused(pause)? };
 
     copy.packs.flush(copy.repository.place)?;
     let snapshot = SnapshotFile {
@@ -97,21 +97,22 @@ struct Copy<'a> {
 
 impl Copy<'_> {
     /// Reads the folders until a pass is so short that the services can be paused for the next one.
-    fn read_running(&mut self) -> Result<(), Error> {
-        for pass in 1.. {
+    fn read_running(&mut self) -> Result<(Id, Counts), Error> {
+        let mut pass = 0;
+        loop {
+            pass += 1;
             let (begin, started) = (now(), Instant::now());
             // Writes all mapped pages to the disk. Only then does the next write to them change the times of their file.
             for top in &self.tops {
                 let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };
                 syncfs(&top.folder).map_err(failed)?;
             }
-            self.pass(pass == 1, None)?;
+            let found = self.pass(pass == 1, None)?;
             self.since = begin;
-            if pass == PASSES_MAX || started.elapsed() < self.options.pause_max / 2 {
-                break;
+            if pass == PASSES_MAX || self.options.pause_max.is_zero() || started.elapsed() < self.options.pause_max / 2 {
+                return Ok(found);
             }
         }
-        Ok(())
     }
 
     /// Pauses the services and reads what has changed since the last pass. Uses no network.

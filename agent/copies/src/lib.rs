@@ -63,7 +63,7 @@ pub struct Options {
     /// Files and folders that are not copied: `*` and `?` stand for characters of one name. A pattern with `/` is a path from the top of
     /// the volume, one without `/` matches a name in any folder.
     pub skip: Vec<String>,
-    /// How long the services may be paused. If that is not enough, the copy fails.
+    /// How long the services may be paused. If that is not enough, the copy fails. Zero: the files are read once, without a pause.
     pub pause_max: Duration,
 }
 

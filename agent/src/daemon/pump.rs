@@ -116,6 +116,7 @@ impl Pump {
             Effect::Discharge { node, address, member } => self.peers.discharge(node, &address, member),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
+            Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
             Effect::CopyVolume(order) => copies::carry_out(&self.api, *order),
             Effect::Provide { id, call } => match &self.provider {
                 Some(provider) => provider.carry_out(id, call),

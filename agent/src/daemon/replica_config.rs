@@ -12,6 +12,7 @@ use crate::{
         machine,
         pki::{self, Trust},
         provider::unit,
+        wall_clock,
         wall_clock::wall_ms,
     },
     logic::replica::{self, Genesis, Timings},
@@ -59,6 +60,7 @@ pub fn replica_config(
         build: program.build,
         on_trial: program.store.trial().map(|trial| trial.before_knows),
         task_users: task_users(config),
+        time_zone: wall_clock::zone_rule(),
     })
 }
 

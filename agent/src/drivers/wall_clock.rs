@@ -1,9 +1,42 @@
 //! The machine's wall clock.
 
-use std::time::{SystemTime, UNIX_EPOCH};
+use crate::model::schedule::Zone;
+use std::{
+    env, fs,
+    path::Path,
+    time::{SystemTime, UNIX_EPOCH},
+};
 
 /// Milliseconds since 1970 by this machine's clock, which may be wrong. 0 if the clock is set before 1970.
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
+}
+
+/// The rule of this machine's time zone, from `TZ` or /etc/localtime (tzset(3)). Empty: UTC, or the zone is not known.
+pub fn zone_rule() -> String {
+    rule_of(&env::var("TZ").unwrap_or_else(|_| "/etc/localtime".into()))
+}
+
+/// `zone`: a name, a path or a rule. The file of a time zone has the rule in its last line (RFC 9636).
+fn rule_of(zone: &str) -> String {
+    let file = fs::read(Path::new("/usr/share/zoneinfo").join(zone.trim_start_matches(':'))).unwrap_or_else(|_| zone.into());
+    let rule = String::from_utf8_lossy(file.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default());
+    if Zone::parse(&rule).is_ok() && rule != "UTC0" { rule.into_owned() } else { String::new() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_time_zone_is_a_file_or_a_rule() {
+        let file = tempfile::NamedTempFile::new().expect("a temporary file");
+        fs::write(&file, b"TZif2\xff\n\0\nJST-9\n").expect("the disk works");
+        for (zone, rule) in
+            [(format!(":{}", file.path().display()).as_str(), "JST-9"), ("<-03>3", "<-03>3"), ("UTC0", ""), ("/none", ""), ("", "")]
+        {
+            assert_eq!(rule_of(zone), rule, "{zone}");
+        }
+    }
 }

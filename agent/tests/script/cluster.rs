@@ -38,6 +38,7 @@ fn configure_only_collects_declarations() {
           cluster.stack(stack);
           cluster.volume("cache", { backup: false });
           cluster.volume("data", { backup: true });
+          cluster.backups({ to: "s3://copies", key: secret("mine") });
           cluster.key("mode").set("old");
           cluster.key("mode").set("fast");
           cluster.on("node.lost", (event) => console.log(event.subject));
@@ -52,7 +53,9 @@ fn configure_only_collects_declarations() {
     assert_eq!(name, "c");
     let web = ServiceSpec { command: vec!["/bin/web".into()], replicas: Replicas::Count(3), ..ServiceSpec::default() };
     let db = ServiceSpec { command: vec!["/bin/db".into()], ..ServiceSpec::default() };
-    assert_eq!(declared.declaration.copied, Some(["data".to_owned()].into()));
+    let backups = declared.declaration.backups.as_ref().expect("the script names volumes");
+    assert_eq!(["cache", "data"].map(|name| backups.of(name).every_ms), [None, Some(86_400_000)]);
+    assert_eq!(backups.bucket.as_ref().map(|bucket| bucket.key.as_str()), Some("mine"));
     let services: Vec<_> = declared.declaration.services.into_iter().collect();
     assert_eq!(services, [("blog-db".to_owned(), db), ("web".to_owned(), web)]);
     assert_eq!(declared.declaration.keys.into_iter().collect::<Vec<_>>(), [("mode".to_owned(), "fast".to_owned())]);

@@ -39,7 +39,7 @@ fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
         (_, "TASK") => Some("tasks"),
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
-        (["volume", "inspect" | "rm"], "NAME") => Some("volumes"),
+        (["volume", "inspect" | "rm" | "move" | "backup" | "restore" | "password"], "NAME") => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),
         (["project", "rm"], "NAME") => Some("projects"),
         _ => None,

@@ -5,6 +5,7 @@
 use super::session::ClusterSession;
 use crate::cluster::status_watch::StatusWatch;
 use crate::render::services::name_of;
+use crate::render::volumes::keeper_of;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::terminal::progress::Progress;
@@ -12,7 +13,7 @@ use crate::terminal::prompt::ask;
 use crate::terminal::text::{age, size};
 use proto::v1::{self, write_request::Op};
 
-/// Copies the volume to another node.
+/// Copies the volume to another node, or to the bucket of its project.
 pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> Result<Exit, Failure> {
     let what = format!("cannot copy volume `{name}`");
     let full = session.project()?.full_name(name);
@@ -34,8 +35,12 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
                     .because(format!("{}, which gets the copy, is {}", away.name, away.state))
                     .hint("try again: another node gets it"));
             }
+            if let Some(away) = status.nodes.iter().find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node)) {
+                let why = format!("{}, which has the volume, is {}", away.name, away.state);
+                return Err(Failure::negative(what).because(why).hint("the cluster makes the copy when the node is back"));
+            }
             if !std::mem::replace(&mut told, true) {
-                progress.line(format!("{full} is being copied to {}", name_of(&due.node, &status.nodes)));
+                progress.line(format!("{full} is being copied to {}", keeper_of(due, status)));
             }
             continue;
         }
@@ -45,7 +50,7 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
         if !done.problem.is_empty() {
             return Err(Failure::negative(what).because(done.problem.as_str()));
         }
-        let words = format!("volume {full} is copied to {} ({})", name_of(&done.node, &status.nodes), size(done.bytes));
+        let words = format!("volume {full} is copied to {} ({})", keeper_of(done, status), size(done.bytes));
         return session.changed(&reply, words);
     }
 }
@@ -62,7 +67,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
     let with_data = volume.copies.iter().filter(|copies| copies.at_ms > 0);
-    let copies = with_data.max_by_key(|copies| (is_alive(&copies.node), copies.at_ms));
+    let copies = with_data.max_by_key(|copies| (copies.node.is_empty() || is_alive(&copies.node), copies.at_ms));
     let copies = copies.ok_or_else(|| {
         Failure::negative(what.as_str()).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
@@ -72,8 +77,13 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     };
     let node = match target.to {
         Some(to) => node_named(status, to)?,
-        // The node with the copies has them at hand.
-        None => node_named(status, if is_alive(&volume.node) { &volume.node } else { &copies.node })?,
+        None => {
+            // A service needs all its volumes on one node, and another one of them may be restored already.
+            let shared = status.volumes.iter().filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
+            let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
+            let mut nodes = [volume].into_iter().chain(shared).map(|volume| &volume.node).chain([&copies.node]).chain(ready);
+            node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
+        }
     };
     let old = age(now_ms(), copies.at_ms);
     if name == volume.name {
@@ -87,7 +97,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
-    progress.line(format!("{} gets the copy of {name} from {}", node.name, name_of(&copies.node, &status.nodes)));
+    progress.line(format!("{} gets the copy of {name} from {}", node.name, keeper_of(copies, status)));
     let mut watch = StatusWatch::default();
     let (repository, newest_number) = (copies.repository, copies.repository.max(volume.number));
     loop {
@@ -107,11 +117,11 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     }
 }
 
-fn is_alive(node: &v1::Node) -> bool {
+pub fn is_alive(node: &v1::Node) -> bool {
     ["ready", "draining"].contains(&node.state.as_str())
 }
 
-fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node, Failure> {
+pub fn node_named<'a>(status: &'a v1::Status, name: &str) -> Result<&'a v1::Node, Failure> {
     let found = status.nodes.iter().find(|node| node.name == name || node.id == name);
     found.ok_or_else(|| Failure::negative(format!("there is no node `{name}`")).hint("`disco node ls` lists them"))
 }

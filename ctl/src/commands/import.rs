@@ -28,7 +28,8 @@ const DOCKER: &str = "docker:";
 /// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
-pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Option<&str>) -> Result<Exit, Failure> {
+/// `replace`: the new volume takes the place of one with this name.
+pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Option<&str>, replace: bool) -> Result<Exit, Failure> {
     let what = format!("cannot import {from} into volume `{name}`");
     let name = session.project()?.full_name(name);
     let packer = match from.strip_prefix(DOCKER) {
@@ -36,7 +37,11 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         None => Packer::of_folder(Path::new(from)),
     };
     let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
-    let ask = v1::VolumeAsk { name: name.clone(), number: 0, work: "fill".into(), node: node.unwrap_or_default().into() };
+    let (work, hint) = match replace {
+        true => ("replace", "the volume changes only when all data has arrived; try again"),
+        false => ("fill", "nothing of the volume is left; import it again"),
+    };
+    let ask = v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into() };
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
     let (meter, done) = (Meter::new(session.out), Arc::new(AtomicU64::new(0)));
@@ -65,7 +70,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
                     Some(packing) => packing.await.err(),
                     None => None,
                 };
-                return Err(Failure::negative(what).because(own.unwrap_or(why)).hint("nothing of the volume is left; import it again"));
+                return Err(Failure::negative(what).because(own.unwrap_or(why)).hint(hint));
             }
         }
     };

@@ -3,7 +3,7 @@
 use super::{session::ClusterSession, volume::give_up};
 use crate::args::table::NodeCommand;
 use crate::cluster::rollout;
-use crate::render::{json, services::name_of, status as screen, volumes};
+use crate::render::{json, status as screen, volumes};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::terminal::progress::Progress;
@@ -80,7 +80,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let node = find(&status.nodes, wanted)?;
     let is_away = !["ready", "draining"].contains(&node.state.as_str());
     if let Some((volume, copies)) = volumes::on(&status, &node.id).filter(|_| is_away).find_map(|v| Some((v, volumes::newest(v)?))) {
-        let because = format!("volume {} can go on with its copy on {}", volume.name, name_of(&copies.node, &status.nodes));
+        let because = format!("volume {} can go on with its copy on {}", volume.name, volumes::keeper_of(copies, &status));
         let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }

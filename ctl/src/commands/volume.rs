@@ -1,23 +1,28 @@
-//! `disco volume ls | inspect | rm | restore`: folders with data, each on one node.
+//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node.
 
 use super::backup::{self, Target};
 use super::import;
 use super::session::ClusterSession;
 use crate::args::table::VolumeCommand;
 use crate::cluster::client::CallError;
+use crate::cluster::status_watch::StatusWatch;
 use crate::render::{json, services::name_of, volumes as screen};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
+use crate::terminal::progress::Progress;
 use crate::terminal::prompt::ask;
 use agent::model::project::Project;
 use agent::model::spelling::nearest;
 use proto::v1::{self, volume_output::Output, write_request};
+use std::path::Path;
 
 pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit, Failure> {
     match command {
         VolumeCommand::Ls { stale } => list(session, stale).await,
         VolumeCommand::Inspect { name } => inspect(session, &name).await,
-        VolumeCommand::Import { name, from, node } => import::run(session, &name, &from, node.as_deref()).await,
+        VolumeCommand::Import { name, from, node } => import::run(session, &name, &from, node.as_deref(), false).await,
+        VolumeCommand::Move { name, node, yes } => relocate(session, &name, &node, yes).await,
+        VolumeCommand::Refill { name, from, to, yes } => refill(session, &name, &from, to.as_deref(), yes).await,
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Backup { name, to } => backup::run(session, &name, to.as_deref()).await,
         VolumeCommand::Password { name } => password(session, &name).await,
@@ -83,11 +88,15 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
         }
     }
     if session.out.json {
-        let one = |(copies, password): &(&v1::VolumeCopies, String)| serde_json::json!({ "node": copies.node, "repository": copies.repository, "password": password });
+        let one = |(copies, password): &(&v1::VolumeCopies, String)| {
+            let [node, bucket] = [&copies.node, &copies.bucket].map(|text| Some(text).filter(|text| !text.is_empty()));
+            serde_json::json!({ "node": node, "bucket": bucket, "repository": copies.repository, "password": password })
+        };
         session.out.document(&found.iter().map(one).collect())?;
     } else {
-        let line = |(copies, password): &(&v1::VolumeCopies, String)| {
-            format!("{password}  copies/{} on {}\n", copies.repository, name_of(&copies.node, &status.nodes))
+        let line = |(copies, password): &(&v1::VolumeCopies, String)| match copies.bucket.as_str() {
+            "" => format!("{password}  copies/{} on {}\n", copies.repository, name_of(&copies.node, &status.nodes)),
+            bucket => format!("{password}  {bucket}\n"),
         };
         session.out.data(found.iter().map(line).collect::<String>())?;
     }
@@ -161,6 +170,59 @@ async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) ->
     session.changed(&reply, format!("volume {} has the data of {} again", volume.name, screen::numbered(volume)))
 }
 
+/// Replaces the data of a volume with the files of a folder.
+async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<&str>, yes: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot restore volume `{name}` from {from}");
+    if ["config", "keys", "snapshots", "index"].iter().all(|part| Path::new(from).join(part).exists()) {
+        let hint = format!("`restic -r {from} restore latest --target saved` unpacks it; then use `--from saved/data`");
+        return Err(Failure::negative(what).because("this folder is a repository of restic").hint(hint));
+    }
+    let status = session.client.status(false).await.map_err(|e| e.failure(what))?;
+    let present = find(&status.volumes, &session.project()?, name);
+    if let Some(present) = present {
+        let question =
+            format!("Replace {} with {from}? Its data and its copies are deleted after 7 days.", screen::sentence(present, &status));
+        if !ask(session.out, yes, &question).await? {
+            return Err(Failure::negative("nothing was changed"));
+        }
+    }
+    let own =
+        present.map(|volume| volume.node.as_str()).filter(|id| status.nodes.iter().any(|node| node.id == *id && backup::is_alive(node)));
+    import::run(session, name, from, to.or(own), present.is_some()).await
+}
+
+/// Lets the cluster move a volume, and waits for the result.
+async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
+    let what = format!("cannot move volume `{name}`");
+    let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
+    let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
+    let (name, to) = (&volume.name, backup::node_named(&status, to)?);
+    let question = format!("Move {} to {}? Its services stop until the data is there.", screen::sentence(volume, &status), to.name);
+    if to.id != volume.node && to.id != volume.moves_to && !ask(session.out, yes, &question).await? {
+        return Err(Failure::negative("nothing was moved"));
+    }
+    let op = write_request::Op::VolumeMove(v1::VolumeMove { name: name.clone(), node: to.id.clone() });
+    let reply = session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
+    let (mut watch, progress, mut told) = (StatusWatch::default(), Progress::new(session.out), String::new());
+    loop {
+        let status = watch.next(&mut session.client).await;
+        let status =
+            status.map_err(|e| e.failure("cannot follow the move").hint("the cluster continues it; `disco volume ls` shows it"))?;
+        let volume = status.volumes.iter().find(|volume| volume.name == *name).ok_or_else(|| unknown(status, name))?;
+        if volume.node == to.id {
+            return session.changed(&reply, format!("volume {name} is on {}", to.name));
+        }
+        if volume.moves_to != to.id {
+            let ends = status.events.iter().filter(|event| event.name == "volume.not_moved" && event.subject == *name);
+            let why = ends.max_by_key(|event| event.id).map_or("`disco events` shows the reason", |event| &event.text);
+            return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
+        }
+        if std::mem::replace(&mut told, volume.move_step.clone()) != volume.move_step {
+            progress.line(format!("{name} {}", screen::moves(volume, status)));
+        }
+    }
+}
+
 fn unknown(status: &v1::Status, name: &str) -> Failure {
     let failure = Failure::negative(format!("there is no volume `{name}`"));
     let others = status.volumes.iter().map(|volume| volume.name.clone()).filter(|other| other != name);
@@ -185,8 +247,8 @@ fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -
     };
     let full = project.full_name(name);
     let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // A volume whose place a copy has taken is old: it comes back only by its number.
-    let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0, |number| volume.number == number);
+    // A volume that was moved or replaced is old: it comes back only by its number.
+    let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number);
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }
 
@@ -220,10 +282,22 @@ mod tests {
     fn a_given_up_volume_is_the_newest_of_its_name_or_the_one_with_the_number() {
         let volume = |name: &str, number, deleted_ms| v1::Volume { name: name.into(), number, deleted_ms, ..Default::default() };
         let arriving = v1::Volume { import: Some(7), ..volume("data", 9, 90) };
-        let volumes = [volume("data", 3, 50), volume("data", 5, 40), volume("shop/data", 6, 60), arriving];
-        for (name, expected) in
-            [("data", Some(3)), ("data.5", Some(5)), ("data.6", None), ("data.x", None), ("data.9", None), ("logs", None)]
-        {
+        let volumes = [
+            volume("data", 3, 50),
+            volume("data", 5, 40),
+            volume("shop/data", 6, 60),
+            arriving,
+            v1::Volume { replaced: true, ..volume("data", 8, 80) },
+        ];
+        for (name, expected) in [
+            ("data", Some(3)),
+            ("data.5", Some(5)),
+            ("data.6", None),
+            ("data.8", Some(8)),
+            ("data.x", None),
+            ("data.9", None),
+            ("logs", None),
+        ] {
             assert_eq!(find_given_up(&volumes, &Project::FIRST, name).map(|volume| volume.number), expected, "{name}");
         }
         assert_eq!(find_given_up(&volumes, &Project::of("shop/web"), "data").map(|volume| volume.number), Some(6));

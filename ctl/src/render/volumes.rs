@@ -17,10 +17,11 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
                 format!("{} is lost; `disco volume restore {}` goes on with the copy", node.name, volume.name)
             }
             Some(node) if node.state == "lost" => format!("{} is lost", node.name),
+            Some(_) if !volume.moves_to.is_empty() => moves(volume, status),
             Some(_) => problem(volume).map(|why| format!("no new copy: {why}")).unwrap_or_default(),
         };
         let copy = match newest(volume) {
-            Some(copies) => format!("{} ago on {}", age(now_ms, copies.at_ms), name_of(&copies.node, &status.nodes)),
+            Some(copies) => format!("{} ago on {}", age(now_ms, copies.at_ms), keeper_of(copies, status)),
             None => "-".to_owned(),
         };
         let proved = volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
@@ -29,14 +30,30 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     }
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
-            _ if volume.import.is_some() => "its data is arriving".to_owned(),
+            Some(_) if volume.import.is_some() => "its data is arriving".to_owned(),
             None if volume.deleted_ms == 0 => format!("a copy has taken its place; `disco volume rm {}` deletes it", numbered(volume)),
             None => "its data is being deleted".to_owned(),
+            Some(left) if volume.replaced => format!("moved or replaced; this old data is deleted in {}", age(left, 0)),
             Some(left) => format!("given up, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
         };
         table.row(&[&numbered(volume), name_of(&volume.node, &status.nodes), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
+}
+
+/// `n3` or `S3`.
+pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'a str {
+    if copies.node.is_empty() { "S3" } else { name_of(&copies.node, &status.nodes) }
+}
+
+/// How far the volume's move is.
+pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
+    let step = match volume.move_step.as_str() {
+        "early" => "copying while its services run",
+        "last" => "its services stop, and the rest is copied",
+        _ => "unpacking",
+    };
+    format!("moves to {}: {step}", name_of(&volume.moves_to, &status.nodes))
 }
 
 /// Where the newest copy is.
@@ -77,7 +94,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {
-        let (age, node) = (age(now_ms, copies.at_ms), name_of(&copies.node, &status.nodes));
+        let (age, node) = (age(now_ms, copies.at_ms), keeper_of(copies, status));
         lines.push(("newest copy", format!("{age} ago on {node}, {}; snapshot {}", size(copies.bytes), copies.snapshot)));
     }
     if volume.deleted_ms > now_ms {

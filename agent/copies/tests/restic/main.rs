@@ -207,7 +207,7 @@ fn services_run_again_after_every_error() {
     };
     let usual = options(around.path());
     assert!(matches!(attempt(&mut place, &usual, true), Error::Pause { action: "pause", .. }));
-    let short = Options { pause_max: Duration::ZERO, ..usual.clone() };
+    let short = Options { pause_max: Duration::from_nanos(1), ..usual.clone() };
     assert!(matches!(attempt(&mut place, &short, false), Error::PauseTooShort { .. }));
     assert_eq!(snapshots(&mut place, &SECRET).expect("a list"), []);
 }

@@ -1,7 +1,11 @@
-//! Copies of volumes. All copies of a volume on one node are in a folder there, a repository in the format of the program `restic`.
+//! Copies of volumes. All copies of a volume on one node, or in one bucket, are in a folder there: a repository of `restic`.
 
-use super::{ids::NodeId, secret::SecretValue};
-use alloc::string::String;
+use super::{
+    backup::{Backup, Bucket},
+    ids::{ClusterId, NodeId},
+    secret::SecretValue,
+};
+use alloc::{boxed::Box, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// A repository in the replicated state.
@@ -10,9 +14,20 @@ pub struct Repository {
     /// The number of the volume.
     #[n(0)]
     pub volume: u64,
-    /// The node that has the repository.
     #[n(1)]
-    pub node: NodeId,
+    pub keeper: Keeper,
+    /// The volume's full name. The password is derived from it, so it stays the same when a new repository begins.
+    #[n(10)]
+    pub name: String,
+    /// How many copies of the volume have failed since the last good one.
+    #[n(11)]
+    pub failures: u32,
+    /// The last copy has failed because the keeper has too little room.
+    #[n(12)]
+    pub is_full: bool,
+    /// The volumes of linked services are copied in one go: the number of the first of them, and this volume's place in the order.
+    #[n(13)]
+    pub turn: (u64, u32),
     /// The newest copy; `None`: the first one is not ready yet.
     #[n(2)]
     pub newest: Option<CopyRecord>,
@@ -37,6 +52,134 @@ pub struct Repository {
     /// The repository is not needed any more, and its node deletes it.
     #[n(6)]
     pub is_over: bool,
+}
+
+/// Who has the files of a repository.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub enum Keeper {
+    #[n(0)]
+    Node(#[n(0)] NodeId),
+    #[n(1)]
+    Bucket(#[n(0)] Box<Bucket>),
+}
+
+impl Repository {
+    pub fn new(volume: u64, name: &str, keeper: Keeper, made_ms: u64) -> Repository {
+        Repository {
+            volume,
+            keeper,
+            name: name.into(),
+            failures: 0,
+            is_full: false,
+            turn: (volume, 0),
+            newest: None,
+            is_due: false,
+            problem: String::new(),
+            changed_ms: made_ms,
+            is_planned: false,
+            proved_ms: None,
+            made_ms,
+            is_over: false,
+        }
+    }
+
+    /// The node that has the repository; `None`: it is in a bucket.
+    pub fn node(&self) -> Option<NodeId> {
+        match self.keeper {
+            Keeper::Node(node) => Some(node),
+            Keeper::Bucket(_) => None,
+        }
+    }
+
+    /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
+    pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
+        let Keeper::Bucket(bucket) = &self.keeper else { return None };
+        Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
+    }
+
+    /// The time of the newest copy.
+    pub fn at_ms(&self) -> Option<u64> {
+        self.newest.as_ref().map(|copy| copy.at_ms)
+    }
+}
+
+/// Volumes on their way to another node. They move together because services use them together.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Move {
+    #[n(0)]
+    pub from: NodeId,
+    #[n(1)]
+    pub to: NodeId,
+    #[n(2)]
+    pub step: MoveStep,
+    /// In the order of their names.
+    #[n(3)]
+    pub parts: Vec<MovePart>,
+    /// How many parts have completed the step.
+    #[n(4)]
+    pub done: u32,
+    /// How often the next part has failed in this step.
+    #[n(5)]
+    pub failures: u32,
+}
+
+impl Move {
+    pub fn next_part(&self) -> Option<&MovePart> {
+        self.parts.get(self.done as usize)
+    }
+
+    pub fn has(&self, volume: &str) -> bool {
+        self.parts.iter().any(|part| part.name == volume)
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[cbor(index_only)]
+pub enum MoveStep {
+    /// Most of the data is copied while the services run.
+    #[n(0)]
+    Early,
+    /// The services end, and then the rest is copied.
+    #[n(1)]
+    Last,
+    /// The new volumes get the data of the last copies.
+    #[n(2)]
+    Fill,
+}
+
+/// One volume of a [`Move`].
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct MovePart {
+    /// Its full name.
+    #[n(0)]
+    pub name: String,
+    /// Its number, and the number that it has after the move.
+    #[n(1)]
+    pub old: u64,
+    #[n(2)]
+    pub new: u64,
+    /// On the new node, and only for this move.
+    #[n(3)]
+    pub repository: u64,
+    /// The newest copy in the repository.
+    #[n(4)]
+    pub snapshot: String,
+}
+
+/// How the leader reaches the files of a repository.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Access {
+    /// A node and its address.
+    Node((NodeId, String)),
+    Bucket(BucketAccess),
+}
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct BucketAccess {
+    /// See [`Repository::folder`].
+    pub folder: Bucket,
+    /// The value of the secret [`Bucket::key`].
+    pub key: SecretValue,
 }
 
 /// One copy of a volume.
@@ -73,8 +216,7 @@ pub struct CopySource {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyOrder {
     pub repository: u64,
-    /// The node with the repository, and its address.
-    pub keeper: (NodeId, String),
+    pub keeper: Access,
     /// The repository's password is derived from this.
     pub secret: SecretValue,
     /// The volume's full name.
@@ -90,6 +232,15 @@ pub struct CopyOrder {
     pub is_planned: bool,
     /// Read the copy back when it is ready.
     pub is_to_prove: bool,
+    /// The volume has no copy yet in any repository.
+    pub is_first: bool,
+    pub how: Backup,
+    /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
+    pub task: Option<String>,
+    /// Bytes in a second; `None`: no limit.
+    pub rate: Option<u64>,
+    /// If the work belongs to a move: [`MovePart::new`], and the step.
+    pub step: Option<(u64, MoveStep)>,
 }
 
 /// How the work of a [`CopyOrder`] has ended.
@@ -105,4 +256,7 @@ pub enum CopyOutcome {
     /// Another process works on the volume, for example for an earlier leader. The leader tries again.
     #[n(3)]
     Busy,
+    /// Like `Failed`, but the reason is that the keeper has too little room.
+    #[n(4)]
+    Full(#[n(0)] String),
 }

@@ -7,7 +7,7 @@ use super::{
     authority::{Authorities, CertificateStatus, NextKeys},
     certificate::{CertificateCall, Certified},
     container::Image,
-    copies::{CopyOrder, CopyOutcome},
+    copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
     dns::DnsCall,
     ids::{MemberId, NodeId, OperationId, Ticket},
     ingress::IngressTable,
@@ -135,6 +135,7 @@ pub enum Input {
         repository: u64,
         /// The volume's number.
         volume: u64,
+        step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
     },
     /// Answer to `Effect::Test`. `obstacle`: why the node cannot be called.
@@ -283,6 +284,8 @@ pub enum Effect {
     },
     /// Copy a volume into its repository, or fill it from there; answered by `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
+    /// Delete the repository with this number from its bucket; answered by `VolumeDeleted`.
+    DeleteFromBucket(u64, Box<BucketAccess>),
     /// Provider calls; each is answered by one `Provided { id }`. They are never emitted for replayed entries.
     Provide {
         id: u64,

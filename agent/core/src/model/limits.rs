@@ -258,7 +258,15 @@ pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
 /// Copies go into the same repository for this long, and then into a new one. This is how the space of old copies becomes free.
 pub const REPOSITORY_MS_MAX: u64 = 60 * 24 * 3_600_000;
 /// How long the copying process may pause the services of a volume. A copy that needs longer fails.
-pub const COPY_PAUSE_MS_MAX: u64 = 10_000;
+pub const COPY_PAUSE_MS: u64 = 10_000;
+/// The longest `backup.pause`, and the shortest `backup.every`.
+pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
+pub const COPY_EVERY_MS_MIN: u64 = 900_000;
+/// Bytes that a copy transfers in a second at most, unless cluster.js sets `rate`, and the lowest `rate`.
+pub const COPY_RATE: u64 = 20 << 20;
+pub const COPY_RATE_MIN: u64 = 64 << 10;
+/// The rule of a node's time zone.
+pub const ZONE_BYTES_MAX: usize = 64;
 /// Data of a copy that waits on the disk until the other node has it.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// How long the leader waits for the end of one copy.

@@ -5,6 +5,7 @@
 
 pub mod admin;
 pub mod authority;
+pub mod backup;
 pub mod certificate;
 pub mod change;
 pub mod codec;

@@ -6,7 +6,6 @@ use super::{
     authority::{Authorities, NextKeys, Stage},
     certificate::CertificateView,
     command::Command,
-    copies::Repository,
     digest::Digest,
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
@@ -21,7 +20,7 @@ use super::{
     task::{Orders, TaskNumber, TaskRecord},
     token::{ShownToken, TokenLabels, TokenRecord},
     topic::Topic,
-    volume::{GivenUpVolume, VolumeRecord},
+    volume::{GivenUpVolume, VolumeView},
 };
 use alloc::{
     boxed::Box,
@@ -386,17 +385,6 @@ pub struct StatusView {
     pub given_up_volumes: Vec<GivenUpVolume>,
     pub images: Vec<ImageView>,
     pub certificates: Vec<CertificateView>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct VolumeView {
-    /// The full name, or the path for a folder of the node.
-    pub name: String,
-    pub record: VolumeRecord,
-    /// The services whose newest version uses it.
-    pub used_by: Vec<String>,
-    /// Its copies, by the numbers of their repositories.
-    pub copies: Vec<(u64, Repository)>,
 }
 
 /// A node whose wall clock does not show the cluster's time.

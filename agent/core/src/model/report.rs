@@ -27,6 +27,8 @@ pub struct Report {
     /// What the node's wall clock shows; 0: an older build does not send it.
     pub wall_ms: u64,
     pub task_users: TaskUsers,
+    /// The rule of the machine's time zone (see `Zone::parse`); empty: UTC.
+    pub time_zone: String,
     /// The name in the node's configuration; empty: an older build does not send it.
     pub name: String,
     pub labels: BTreeMap<String, String>,

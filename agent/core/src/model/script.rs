@@ -1,7 +1,8 @@
 //! What the cluster stores about a script: its modules, what it declared and what it registered.
 
-use super::{digest::Digest, project::Project, service::ServiceSpec, settings::SettingsChange};
+use super::{backup::Backups, digest::Digest, project::Project, service::ServiceSpec, settings::SettingsChange};
 use alloc::{
+    boxed::Box,
     collections::{BTreeMap, BTreeSet, VecDeque},
     string::String,
     vec::Vec,
@@ -47,9 +48,9 @@ pub struct ScriptRecord {
     /// The images that `configure` last declared, by their names. `None`: it declared none.
     #[n(7)]
     pub images: Option<BTreeMap<String, Digest>>,
-    /// See [`Declaration::copied`].
+    /// See [`Declaration::backups`].
     #[n(8)]
-    pub copied: Option<BTreeSet<String>>,
+    pub backups: Option<Box<Backups>>,
 }
 
 impl ScriptRecord {
@@ -75,16 +76,16 @@ pub struct Declaration {
     #[n(2)]
     #[cbor(default)]
     pub settings: SettingsChange,
-    /// The volumes that are copied every night. `None`: no volume is.
+    /// How volumes are copied. `None`: the script says nothing about this.
     #[n(3)]
-    pub copied: Option<BTreeSet<String>>,
+    pub backups: Option<Box<Backups>>,
 }
 
 impl Declaration {
     /// The kind that a command has if it contains this declaration.
     pub fn kind(&self) -> u32 {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
-        let is_new = self.copied.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
+        let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
         let of_settings = if is_new { 7 } else { 2 };
         self.services.values().map(ServiceSpec::kind).fold(of_settings, u32::max)
     }
@@ -113,8 +114,12 @@ impl Declaration {
             project.use_full_names(&mut spec);
             (project.full_name(&name), spec)
         });
-        let copied = self.copied.map(|names| names.iter().map(|name| project.full_name(name)).collect());
-        Declaration { services: services.collect(), copied, ..self }
+        let mut backups = self.backups;
+        if let Some(backups) = &mut backups {
+            backups.volumes =
+                core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.full_name(&name), how)).collect();
+        }
+        Declaration { services: services.collect(), backups, ..self }
     }
 }
 

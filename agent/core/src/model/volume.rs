@@ -1,12 +1,12 @@
 //! Volumes: folders with data, each on one node.
 
 use super::{
-    copies::{CopyRecord, CopySource},
+    copies::{CopyRecord, CopySource, MoveStep, Repository},
     ids::NodeId,
     limits::{IMPORT_MS_MAX, VOLUME_KEPT_MS},
     topic::Topic,
 };
-use alloc::string::String;
+use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
 /// A volume in the replicated state. The state stores it under its full name, like `data` or `blog/data`. A folder of the node that a
@@ -47,9 +47,17 @@ pub struct GivenUpVolume {
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
+    /// A move or an import has made its successor, so it comes back only by its number.
+    #[n(7)]
+    #[cbor(default)]
+    pub is_replaced: bool,
 }
 
 impl GivenUpVolume {
+    pub fn new(name: String, record: VolumeRecord, since_ms: u64) -> GivenUpVolume {
+        GivenUpVolume { name, record, since_ms, is_over: false, import: None, copy: None, stays: false, is_replaced: false }
+    }
+
     /// How long its data stays after `since_ms`. `None`: until a person deletes it.
     pub fn kept_ms(&self) -> Option<u64> {
         match self.import {
@@ -63,6 +71,20 @@ impl GivenUpVolume {
     pub fn deleted_ms(&self) -> Option<u64> {
         if self.is_over { Some(self.since_ms) } else { Some(self.since_ms.saturating_add(self.kept_ms()?)) }
     }
+}
+
+/// A volume in the status.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct VolumeView {
+    /// The full name, or the path for a folder of the node.
+    pub name: String,
+    pub record: VolumeRecord,
+    /// The services whose newest version uses it.
+    pub used_by: Vec<String>,
+    /// Its copies, by the numbers of their repositories.
+    pub copies: Vec<(u64, Repository)>,
+    /// The node to which it moves.
+    pub moves: Option<(NodeId, MoveStep)>,
 }
 
 /// A change of the volumes, in the log.
@@ -101,6 +123,9 @@ pub enum VolumeChange {
         /// A random number, by which its sender finds the volume.
         #[n(2)]
         import: u64,
+        /// A volume of this name may exist.
+        #[n(3)]
+        replace: bool,
     },
     /// The data of a given-up volume must be deleted. Refused before its time is over, unless `early` is set.
     #[n(3)]
@@ -122,7 +147,7 @@ pub enum VolumeChange {
         /// The node that gets the copy; `None`: the cluster chooses.
         #[n(1)]
         node: Option<NodeId>,
-        /// The plan asks for it, and no person. See [`Repository::is_planned`](super::copies::Repository::is_planned).
+        /// The plan asks for it, and no person. See [`Repository::is_planned`].
         #[n(2)]
         is_planned: bool,
     },
@@ -162,6 +187,50 @@ pub enum VolumeChange {
         /// Text for people.
         #[n(2)]
         why: String,
+        /// The keeper has too little room.
+        #[n(3)]
+        is_full: bool,
+    },
+    /// Moves a volume to this node, with all volumes that services use together with it. The volume's own node cancels its move.
+    #[n(10)]
+    Move {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        #[n(1)]
+        node: NodeId,
+    },
+    /// The part of the move with this repository has completed a step.
+    #[n(11)]
+    Moved {
+        #[n(0)]
+        repository: u64,
+        #[n(1)]
+        step: MoveStep,
+        /// The copy that the step has made; empty after [`MoveStep::Fill`].
+        #[n(2)]
+        snapshot: String,
+    },
+    /// The part of the move with this repository has failed.
+    #[n(12)]
+    MoveFailed {
+        #[n(0)]
+        repository: u64,
+        /// Text for people.
+        #[n(1)]
+        why: String,
+        /// Another attempt would not help.
+        #[n(2)]
+        is_final: bool,
+    },
+    /// Records the time zone of a node with volumes, which are copied at night.
+    #[n(13)]
+    Zone {
+        #[n(0)]
+        node: NodeId,
+        /// See `Zone::parse`; empty: UTC.
+        #[n(1)]
+        rule: String,
     },
 }
 
@@ -170,9 +239,9 @@ impl VolumeChange {
     pub fn topic(&self) -> Topic {
         use self::VolumeChange::*;
         match self {
-            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } => Topic::Cluster,
+            Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
             // The leader asks for these when a node has done its work.
-            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } => Topic::Leader,
+            Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
         }
     }
 }

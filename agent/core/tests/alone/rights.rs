@@ -40,6 +40,7 @@ const ADMINS_MAY: &[&str] = &[
     "Volume Delete",
     "Volume Copy",
     "Volume FromCopy",
+    "Volume Move",
     "ImageSet",
     "ImageRemove",
     "AdminIssue",

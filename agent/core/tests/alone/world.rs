@@ -76,6 +76,7 @@ pub fn config(originate: bool) -> Config {
         build: Default::default(),
         on_trial: None,
         task_users: TaskUsers::Own,
+        time_zone: String::new(),
         clients_max: CLIENTS_MAX,
         timings: Timings::default(),
     }

@@ -4,11 +4,12 @@
 use disco_core::model::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
+    backup::{Backup, Backups, Bucket},
     certificate::{AcmeAccount, CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
     container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource, Packed},
-    copies::CopyRecord,
+    copies::{CopyRecord, MoveStep},
     digest::Digest,
     dns::DnsProvider,
     health::{Check, Health, HttpCheck, Milestone},
@@ -25,7 +26,7 @@ use disco_core::model::{
     token::{Credential, TokenKey},
     volume::VolumeChange,
 };
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 /// Makes `samples()`: for each command one sample per kind, oldest kind first. The last sample fills every field.
 macro_rules! samples {
@@ -177,7 +178,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
         services: BTreeMap::from([("blog/web".into(), spec())]),
         keys: texts("colour"),
         settings: SettingsChange::default(),
-        copied: None,
+        backups: None,
     };
     let changes = [
         KvSet { key: "colour".into(), value: vec![1, 2] },
@@ -240,19 +241,23 @@ fn certificate_changes() -> [(&'static str, CertificateChange); 8] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 10] {
+fn volume_changes() -> [(&'static str, VolumeChange); 14] {
     use VolumeChange::*;
     let changes = [
         Remove { name: "data".into(), used: true },
         Restore { number: 1, replace: true, import: Some(7) },
-        Import { name: "data".into(), node: NodeId(1), import: 7 },
+        Import { name: "data".into(), node: NodeId(1), import: 7, replace: true },
         Delete { number: 1, early: true },
         Forget(1),
         Copy { name: "data".into(), node: Some(NodeId(1)), is_planned: true },
         Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true } },
         FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7 },
         Filled(1),
-        CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into() },
+        CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into(), is_full: true },
+        Move { name: "data".into(), node: NodeId(1) },
+        Moved { repository: 2, step: MoveStep::Early, snapshot: "ab".into() },
+        MoveFailed { repository: 2, why: "the disk is full".into(), is_final: true },
+        Zone { node: NodeId(1), rule: "JST-9".into() },
     ];
     changes.map(|change| {
         let name = match change {
@@ -266,6 +271,10 @@ fn volume_changes() -> [(&'static str, VolumeChange); 10] {
             FromCopy { .. } => "VolumeChange::FromCopy",
             Filled(_) => "VolumeChange::Filled",
             CopyFailed { .. } => "VolumeChange::CopyFailed",
+            Move { .. } => "VolumeChange::Move",
+            Moved { .. } => "VolumeChange::Moved",
+            MoveFailed { .. } => "VolumeChange::MoveFailed",
+            Zone { .. } => "VolumeChange::Zone",
         };
         (name, change)
     })
@@ -444,13 +453,16 @@ fn service_set(spec: ServiceSpec) -> Command {
 }
 
 fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let declaration = Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, copied: None };
+    let declaration = Declaration { services: BTreeMap::from([("web".into(), spec)]), keys: texts("colour"), settings, backups: None };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 
 fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let (services, copied) = (BTreeMap::from([("web".into(), spec)]), Some(BTreeSet::from(["data".into()])));
-    let declaration = Declaration { services, keys: texts("colour"), settings, copied };
+    let backup = Backup { every_ms: Some(3_600_000), before: vec!["sync".into()], pause_ms: 5, skip: vec!["tmp".into()] };
+    let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
+    let backups = Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20) }));
+    let services = BTreeMap::from([("web".into(), spec)]);
+    let declaration = Declaration { services, keys: texts("colour"), settings, backups };
     Command::Declare { version: 7, declaration: Box::new(declaration) }
 }
 

@@ -303,6 +303,13 @@ impl Walker {
                         (*name, *node) = (self.pick(names, "none".into()), self.node());
                         *repository = self.pick(repositories, 99);
                     }
+                    VolumeChange::Move { name, node } => (*name, *node) = (self.pick(names, "none".into()), self.node()),
+                    VolumeChange::Moved { repository, step, .. } => {
+                        let next = self.state.moving().and_then(|moving| Some((moving.next_part()?.repository, moving.step)));
+                        (*repository, *step) = next.unwrap_or((99, *step));
+                    }
+                    VolumeChange::MoveFailed { repository, .. } => *repository = self.pick(repositories, 99),
+                    VolumeChange::Zone { node, .. } => *node = self.node(),
                     VolumeChange::Filled(number) => *number = self.pick(kept, 99),
                     VolumeChange::CopyFailed { repository, volume, .. } => {
                         (*repository, *volume) = (self.pick(repositories, 99), volume.filter(|_| one_in(2)).map(|_| self.pick(kept, 99)));

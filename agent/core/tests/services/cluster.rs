@@ -21,7 +21,7 @@ pub struct Cluster {
     pub state: State,
     pub index: u64,
     pub now: Now,
-    observed: Observed,
+    pub observed: Observed,
     clock: ClusterClock,
 }
 
@@ -101,6 +101,10 @@ impl Cluster {
 
     pub fn unplaced(&self) -> Unplaced {
         self.with_plan_input(plan::unplaced)
+    }
+
+    pub fn notes(&self) -> Vec<String> {
+        self.with_plan_input(plan::copies_notes)
     }
 
     pub fn problems(&self) -> Vec<String> {

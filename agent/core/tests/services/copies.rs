@@ -2,7 +2,7 @@
 
 use crate::{
     cluster::Cluster,
-    volumes::{bring_back, with_db},
+    volumes::{bring_back, with, with_db},
 };
 use disco_core::{
     logic::{
@@ -10,16 +10,20 @@ use disco_core::{
         state::Outcome,
     },
     model::{
+        backup::{Backup, Backups, Bucket, NIGHTLY},
         command::Command,
         copies::CopyRecord,
         ids::NodeId,
+        io::Obstacle,
         project::Project,
         script::Declaration,
+        service::ServiceSpec,
         volume::{VolumeChange, VolumeChange::*},
     },
 };
 
-const DAY_MS: u64 = 24 * 3_600_000;
+const HOUR_MS: u64 = 3_600_000;
+const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn copy(at_ms: u64) -> CopyRecord {
     CopyRecord { snapshot: "ab".into(), at_ms, bytes: 5, is_proved: true }
@@ -29,30 +33,61 @@ fn copied() -> Vec<Command> {
     vec![Command::Volume(Copy { name: "data".into(), node: None, is_planned: true })]
 }
 
-/// cluster.js asks for a copy every night.
-fn with_nights() -> Cluster {
+fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
+    cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
+}
+
+/// Completes the copies that the plan begins now. Returns the names of their volumes.
+pub fn complete(cluster: &mut Cluster) -> Vec<String> {
+    let mut names = Vec::new();
+    for call in cluster.calls() {
+        let Call::CopyVolume { repository, volume } = call else { continue };
+        names.extend(cluster.state.volume_by_number(volume).map(|(name, _)| name.to_owned()));
+        cluster.apply(Command::Volume(Copied { repository, copy: copy(cluster.state.stamp_ms) }));
+    }
+    names
+}
+
+/// The hours of the day in UTC at which copies are made, within the next days.
+fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
+    let mut hours = Vec::new();
+    for _ in 0..days * 24 * 60 {
+        cluster.advance(60_000);
+        if !cluster.plan().is_empty() && !complete(cluster).is_empty() {
+            hours.push(cluster.state.stamp_ms % DAY_MS / HOUR_MS);
+        }
+    }
+    hours
+}
+
+fn every(every_ms: Option<u64>) -> Cluster {
+    declared(Backups { volumes: [("data".into(), Backup { every_ms, ..NIGHTLY.clone() })].into(), ..Backups::default() }, "volume data")
+}
+
+/// cluster.js has these options, and `disco plan` shows them under `subject`.
+fn declared(backups: Backups, subject: &str) -> Cluster {
     let mut cluster = with_db();
     let project = Project::FIRST;
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&project).expect("it has modules").version;
     let services = [("db".to_owned(), cluster.service("db").spec().clone())].into();
-    let declaration = Declaration { services, copied: Some(["data".to_owned()].into()), ..Declaration::default() };
+    let declaration = Declaration { services, backups: Some(Box::new(backups)), ..Declaration::default() };
     let changes = plan::changes(&cluster.state, &project, &declaration);
-    assert_eq!(changes.last().map(|change| change.subject.as_str()), Some("volume data"), "{changes:?}");
+    assert_eq!(changes.last().map(|change| change.subject.as_str()), Some(subject), "{changes:?}");
     assert_eq!(cluster.apply(Command::Declare { version, declaration: Box::new(declaration) }), Outcome::Done);
     cluster.settle();
     cluster
 }
 
 #[test]
-fn a_volume_that_cluster_js_names_is_copied_once_a_night_to_another_node() {
-    let mut cluster = with_nights();
+fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
+    let mut cluster = with_db();
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
     assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: 1 }]);
-    assert_eq!(cluster.state.repository(2).map(|copies| copies.node), Some(NodeId(2)));
+    assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(2)));
     let why = "the disk is full";
-    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into() }));
+    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
     assert_eq!(cluster.plan(), [], "the next try comes later");
     cluster.advance(3_600_000);
     assert_eq!(cluster.plan(), copied());
@@ -61,24 +96,144 @@ fn a_volume_that_cluster_js_names_is_copied_once_a_night_to_another_node() {
     assert_eq!(cluster.plan(), []);
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
-    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into() }));
+    cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
     assert!(cluster.problems().iter().all(|problem| !problem.contains("copy")), "{:?}", cluster.problems());
     cluster.advance(DAY_MS);
     assert!(cluster.problems().iter().any(|problem| problem.contains("the newest copy of volume data is 2 d old: the disk is full")));
+}
 
-    let mut unasked = with_db();
-    unasked.advance(3 * DAY_MS);
-    assert!((unasked.plan(), unasked.problems()) == (vec![], vec![]), "nobody has asked for copies");
+#[test]
+fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
+    assert_eq!(hours_of_copies(&mut with_db(), 2), [3, 3]);
+    assert_eq!(hours_of_copies(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
+    // Summer time begins or ends on the first Saturday of 1970, the third day.
+    for (rule, hours) in [("JST-9", [18; 4]), ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]), ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2])] {
+        let mut cluster = with_db();
+        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "n2 has no volume");
+        cluster.apply(cluster.state.zone_change(NodeId(1), rule).expect("the zone is new"));
+        assert_eq!(cluster.state.zone_change(NodeId(1), rule), None);
+        assert_eq!(hours_of_copies(&mut cluster, 4), hours, "{rule}");
+    }
+}
+
+#[test]
+fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
+    let mut off = every(None);
+    off.advance(3 * DAY_MS);
+    assert_eq!((off.plan(), off.problems(), off.notes()), (vec![], vec![], vec![]));
+
+    let mut alone = Cluster::new(1);
+    alone.set("db", with("a", &["data", "/mnt"]));
+    alone.settle();
+    alone.advance(3 * DAY_MS);
+    assert_eq!((alone.plan(), alone.problems()), (vec![], vec![]));
+    assert!(alone.notes()[0].starts_with("there is no second disk for copies of volumes (data)"), "{:?}", alone.notes());
+    alone.add(2);
+    assert_eq!(alone.plan(), copied());
+    alone.forget_clock();
+    assert_eq!(alone.problems(), ["volume data has no copy"], "even for a leader that has just started");
+    complete(&mut alone);
+    assert_eq!((alone.problems(), alone.notes()), (vec![], vec![]));
+}
+
+#[test]
+fn a_copy_that_keeps_failing_does_not_pause_its_service_all_day() {
+    let mut cluster = with_db();
+    let mut attempts = [0; 2];
+    for hour in 0..48 {
+        cluster.advance(HOUR_MS);
+        if cluster.plan() == copied() {
+            attempts[hour / 24] += 1;
+            fail(&mut cluster, 2, false);
+            assert_eq!(cluster.notes(), ["volume data was not copied: no luck"]);
+        }
+    }
+    assert_eq!((attempts, cluster.problems()), ([3, 1], vec!["volume data has no copy: no luck".into()]));
+}
+
+#[test]
+fn copies_leave_a_full_node_and_its_old_ones_stay() {
+    let mut cluster = with_db();
+    hours_of_copies(&mut cluster, 1);
+    cluster.advance(5 * HOUR_MS);
+    cluster.plan();
+    fail(&mut cluster, 2, true);
+    assert_eq!(hours_of_copies(&mut cluster, 2).len(), 3);
+    let kept: Vec<_> = cluster.state.repositories_of(1).map(|(_, copies)| (copies.node(), copies.at_ms().map(|at| at / DAY_MS))).collect();
+    assert_eq!(kept, [(Some(NodeId(2)), Some(0)), (Some(NodeId(3)), Some(3))]);
+}
+
+#[test]
+fn a_node_that_the_leader_cannot_call_gets_no_copies() {
+    let mut cluster = with_db();
+    cluster.advance(DAY_MS);
+    for _ in 0..2 {
+        cluster.observed.tested(NodeId(2), "127.0.0.2:5080".into(), Some(Obstacle::NoConnection), cluster.now.mono);
+    }
+    cluster.plan();
+    assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(3)));
+}
+
+#[test]
+fn a_request_during_a_copy_gets_a_copy_of_its_own() {
+    let mut cluster = with_db();
+    let ask = Command::Volume(Copy { name: "data".into(), node: None, is_planned: false });
+    cluster.apply(ask.clone());
+    let began = cluster.state.stamp_ms;
+    cluster.advance(1_000);
+    cluster.apply(ask);
+    cluster.apply(Command::Volume(Copied { repository: 2, copy: copy(began) }));
+    assert_eq!([complete(&mut cluster).len(), complete(&mut cluster).len()], [1, 0]);
+}
+
+#[test]
+fn volumes_of_linked_services_are_copied_in_one_go_and_the_database_first() {
+    for is_mutual in [false, true] {
+        let link = |to: &str| Some([(to.to_owned(), to.to_owned())].into());
+        let mut cluster = Cluster::new(6);
+        let mut db = with("a", &["rows"]);
+        if is_mutual {
+            db.links = link("app");
+            db.container.as_mut().expect("it has an image").image.name = "postgres:16".into();
+        }
+        cluster.set("app", ServiceSpec { links: link("db"), ..with("a", &["photos"]) });
+        cluster.set("db", db);
+        cluster.set("other", with("a", &["logs"]));
+        cluster.settle();
+        cluster.apply(Command::Volume(Copy { name: "photos".into(), node: Some(NodeId(6)), is_planned: false }));
+        assert_eq!([(); 3].map(|()| complete(&mut cluster).join(" ")), ["rows", "photos", ""]);
+        let mut night = Vec::new();
+        for _ in 0..24 * 60 {
+            cluster.advance(60_000);
+            cluster.plan();
+            night.extend(complete(&mut cluster).into_iter().filter(|name| name != "logs"));
+        }
+        assert_eq!(night, ["rows", "photos"]);
+    }
+}
+
+#[test]
+fn a_bucket_gets_a_new_repository_now_and_then_and_old_ones_are_deleted_whole() {
+    let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
+    let mut cluster = declared(Backups { bucket: Some(bucket), ..Backups::default() }, "copies of volumes");
+    assert_eq!(cluster.problems(), ["copies to s3://b need a key: the secret `s3` is not set: `disco secret set s3`"]);
+    for repository in 2..=4 {
+        cluster.advance(61 * DAY_MS);
+        assert_eq!((cluster.plan(), cluster.calls()), (copied(), vec![Call::CopyVolume { repository, volume: 1 }]));
+        complete(&mut cluster);
+    }
+    assert_eq!(cluster.calls(), [Call::DeleteFromBucket(2)]);
 }
 
 #[test]
 fn if_the_node_that_gets_the_copy_is_lost_another_one_gets_it() {
-    let mut cluster = with_nights();
+    let mut cluster = with_db();
     cluster.advance(DAY_MS);
     assert_eq!(cluster.plan(), copied());
     cluster.mark_lost(2);
     assert_eq!(cluster.plan(), copied());
-    let due: Vec<NodeId> = cluster.state.repositories().filter(|(_, copies)| copies.is_due).map(|(_, copies)| copies.node).collect();
+    let due: Vec<NodeId> =
+        cluster.state.repositories().filter(|(_, copies)| copies.is_due).filter_map(|(_, copies)| copies.node()).collect();
     assert_eq!(due, [NodeId(3)]);
 }
 

@@ -5,6 +5,7 @@ mod cluster;
 mod copies;
 mod images;
 mod links;
+mod moves;
 mod placement;
 mod public;
 mod rolls;

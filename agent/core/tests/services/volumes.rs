@@ -1,6 +1,7 @@
 //! Tests services with volumes: where their tasks run, when they must wait, and that only a person gives up data.
 
 use crate::cluster::{Cluster, spec};
+use crate::copies::complete;
 use disco_core::{
     logic::{
         plan::{self, Call},
@@ -20,7 +21,7 @@ use disco_core::{
 };
 
 /// One copy of a program in a container. Names that begin with `/` are folders of the node.
-fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
+pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
     let source = |name: &str| if name.starts_with('/') { MountSource::Node(name.into()) } else { MountSource::Volume(name.into()) };
     let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false };
     let image = Image { name: "redis".into(), digest: None };
@@ -290,12 +291,13 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert_eq!((cluster.tasks("db"), order.volumes), (vec!["1:a".into()], vec![1]));
 
     cluster.advance(6 * DAY);
-    assert_eq!(cluster.plan(), []);
+    assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Copy { name: "data".into(), node: None, is_planned: true })]);
     let early = change(&mut cluster, VolumeChange::Delete { number: 2, early: false });
     assert!(matches!(early, Outcome::Refused { code: "stale", .. }), "{early:?}");
     cluster.advance(DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Delete { number: 2, early: false })]);
     assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "its node deletes it now");
+    assert_eq!(complete(&mut cluster), ["data"]);
     assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
     change(&mut cluster, VolumeChange::Forget(2));
     assert_eq!((given_up(&cluster), cluster.plan(), cluster.calls()), (vec![], vec![], vec![]));
@@ -309,7 +311,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
 fn an_imported_volume_gets_its_name_when_all_data_is_there() {
     let mut cluster = with_db();
     let mut change = |change| cluster.apply(Command::Volume(change));
-    let import = |name: &str| VolumeChange::Import { name: name.into(), node: NodeId(2), import: 7 };
+    let import = |name: &str| VolumeChange::Import { name: name.into(), node: NodeId(2), import: 7, replace: false };
     let restore = |import| VolumeChange::Restore { number: 2, replace: false, import };
     assert!(matches!(change(import("data")), Outcome::Refused { code: "taken", .. }));
     assert!(matches!(change(import("a.b")), Outcome::Refused { code: "invalid", .. }));

@@ -14,7 +14,7 @@ use disco_core::{
     model::{
         command::Command,
         container::Image,
-        copies::{CopyOrder, CopyOutcome, CopyRecord, Repository},
+        copies::{Access, CopyOrder, CopyOutcome, CopyRecord, Repository},
         ids::NodeId,
         io::Input,
         node::{NodeRecord, NodeState},
@@ -54,6 +54,10 @@ pub struct Volumes {
     given_up: BTreeSet<u64>,
     /// The volumes that people want to replace with copies.
     replaced_by_copies: BTreeSet<u64>,
+    /// How often a process has begun to use each volume. This number stands for the volume's data.
+    writers: BTreeMap<u64, u64>,
+    /// The data that moves have given to new volumes. See `World::data_of`.
+    arrived: BTreeMap<u64, String>,
     /// The time stamp of the newest declaration.
     declared_ms: u64,
     /// The running tasks with volumes that the plan has stopped for an update, each with the new image.
@@ -82,6 +86,12 @@ impl Volumes {
             let may = match command {
                 Command::Volume(VolumeChange::Remove { .. } | VolumeChange::Restore { replace: true, .. }) => asked,
                 Command::Volume(VolumeChange::Filled(_)) => self.replaced_by_copies.contains(number),
+                Command::Volume(VolumeChange::Moved { .. }) => {
+                    let old = after.given_up_volumes().find(|old| old.record.number == *number);
+                    let arrived = old.and_then(|old| self.arrived.get(&after.volume(&old.name)?.number));
+                    assert!(arrived == Some(&self.data_at_rest(*number)), "violation: the move of volume {number} loses writes");
+                    true
+                }
                 _ => false,
             };
             assert!(may, "violation: volume {number} is given up by {command:?}");
@@ -137,6 +147,10 @@ impl Volumes {
         }
     }
 
+    fn data_at_rest(&self, volume: u64) -> String {
+        format!("{:064x}", self.writers.get(&volume).unwrap_or(&0))
+    }
+
     /// The image that must be on the machine before this task stops.
     fn image_before_stop(&self, number: TaskNumber) -> Option<&String> {
         self.replaced.get(&number)
@@ -160,6 +174,14 @@ fn new_image(state: &State, number: TaskNumber) -> Option<String> {
     let stays = service.spec().data().any(|name| state.volume(name).is_some_and(|volume| volume.node == task.node));
     let image = &service.spec().container.as_ref().filter(|_| stays && service.version != task.version)?.image;
     Some(image.name.clone())
+}
+
+fn check_tasks_have_their_volumes(state: &State) {
+    for task in state.tasks.values().filter(|task| task.wanted) {
+        let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        let away = spec.and_then(|spec| spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node != task.node)));
+        assert!(away.is_none(), "violation: task {} continues, although its volume {away:?} is on another node", task.number.0);
+    }
 }
 
 /// How many machines must stay because they have volumes.
@@ -263,11 +285,18 @@ impl World {
         assert!(lost.is_none(), "violation: task {} uses volume {lost:?}, whose data was deleted", order.number.0);
         runtime.stock.volumes.extend(&order.volumes);
         for number in &order.volumes {
+            *self.checkers.machines.volumes.writers.entry(*number).or_default() += 1;
             let has = |machine: &usize| self.machines[*machine].runtime.stock.volumes.contains(number);
             let places: Vec<usize> = (0..self.machines.len()).filter(has).collect();
             assert!(places.len() == 1, "violation: volume {number} is on several machines: {places:?}");
         }
         self.counts.add_many(Count::VolumesUsed, order.volumes.len() as u64);
+        // Few random changes come while a volume is in use, so people also move volumes just then.
+        let name = order.spec.data().next().filter(|_| !self.workload.patient && self.options.whim_every_ms > 0 && self.rng.chance(400));
+        if let Some(name) = name {
+            let node = self.machines[self.rng.below(self.machines.len() as u64) as usize].identity.node;
+            self.workload.admin.todo.push_front(Op::Command(Command::Volume(VolumeChange::Move { name: name.into(), node })));
+        }
     }
 
     /// The leader lets a node delete the data of a given-up volume. The request may get lost. Returns whether the data is deleted.
@@ -288,13 +317,19 @@ impl World {
         let is_up = |world: &World, (node, address): &(NodeId, String)| {
             world.host_at(address).is_some_and(|host| world.machines[host].identity.node == *node && world.is_up(host))
         };
-        let outcome = match (self.rng.below(10), order.fill_from) {
+        let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
+        // Services wait for a move, so it must end when the faults have ended.
+        let luck = if self.workload.patient && order.step.is_some() { 9 } else { self.rng.below(10) };
+        let outcome = match (luck, &order.fill_from) {
             (0, _) => CopyOutcome::Busy,
             (1 | 2, _) => CopyOutcome::Failed("the disk is full".into()),
-            _ if !is_up(self, &order.keeper) || !is_up(self, &order.holder) => CopyOutcome::Failed("a node does not answer".into()),
-            (_, Some(_)) => CopyOutcome::Filled,
+            _ if !is_up(self, keeper) || !is_up(self, &order.holder) => CopyOutcome::Failed("a node does not answer".into()),
+            (_, Some(data)) => {
+                self.checkers.machines.volumes.arrived.entry(order.volume).or_insert_with(|| data.clone());
+                CopyOutcome::Filled
+            }
             (_, None) => CopyOutcome::Copied(CopyRecord {
-                snapshot: format!("{:064x}", self.rng.below(1 << 30)),
+                snapshot: self.data_of(order.volume),
                 at_ms: order.at_ms,
                 bytes: 7,
                 is_proved: order.is_to_prove,
@@ -302,14 +337,26 @@ impl World {
         };
         self.counts.add(match &outcome {
             CopyOutcome::Copied(_) => Count::VolumesCopied,
+            CopyOutcome::Filled if order.step.is_some() => Count::VolumesMoved,
             CopyOutcome::Filled => Count::VolumesFromCopies,
-            CopyOutcome::Failed(_) | CopyOutcome::Busy => Count::CopiesFailed,
+            CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy => Count::CopiesFailed,
         });
-        if matches!(outcome, CopyOutcome::Copied(_)) && self.rng.chance(500) {
+        if matches!(outcome, CopyOutcome::Copied(_)) && order.step.is_none() && self.rng.chance(500) {
             self.go_on_with_copy(order.repository, order.volume);
         }
-        let input = Input::VolumeCopied { repository: order.repository, volume: order.volume, outcome };
-        self.later((1, 3_000), Event::Tell { host, life: Some(life), input });
+        let input = Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome };
+        self.later((1, if order.step.is_some() { 500 } else { 3_000 }), Event::Tell { host, life: Some(life), input });
+    }
+
+    /// What a copy of the volume has now. If a process uses the volume, the copy lacks its later writes.
+    fn data_of(&self, volume: u64) -> String {
+        let runtimes = self.machines.iter().map(|machine| &machine.runtime);
+        let mut running = runtimes.flat_map(|runtime| runtime.running.keys().filter_map(|number| runtime.records.get(number)));
+        if running.any(|order| order.volumes.contains(&volume)) {
+            "f".repeat(64)
+        } else {
+            self.checkers.machines.volumes.data_at_rest(volume)
+        }
     }
 
     /// A person wants to continue with a new copy of a volume, and tries again if the cluster does not know yet that the copy is complete.
@@ -327,13 +374,22 @@ impl World {
     /// if there are no volumes yet, and sometimes otherwise.
     pub fn change_volumes(&mut self) -> Vec<VolumeChange> {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return Vec::new() };
+        check_tasks_have_their_volumes(state);
         let given_up: Vec<u64> = state.given_up_volumes().map(|volume| volume.record.number).collect();
         let kept: Vec<(String, u64)> = state.volumes().map(|(name, volume)| (name.to_string(), volume.number)).collect();
         let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
         let of = |copies: &Repository| Some(state.volume_by_number(copies.volume)?.0.to_owned());
         let copies: Vec<(u64, String)> = state.repositories().filter_map(|(number, copies)| Some((number, of(copies)?))).collect();
+        let is_moving = state.moving().is_some();
         if !self.options.containers || (given_up.is_empty() && kept.is_empty()) || self.rng.chance(300) {
             return Vec::new();
+        }
+        // Most other changes end a move, and some moves must get to their end.
+        if is_moving && self.rng.chance(850) {
+            return Vec::new();
+        }
+        if let (true, Some(node), Some((name, _))) = (self.rng.chance(300), self.rng.pick(&nodes), self.rng.pick(&kept)) {
+            return vec![VolumeChange::Move { name: name.clone(), node: *node }];
         }
         let sure = self.rng.chance(500);
         if self.rng.chance(500) {
@@ -372,6 +428,7 @@ impl World {
     /// runs.
     pub fn give_up_lost_data(&mut self) {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
+        check_tasks_have_their_volumes(state);
         if !self.workload.admin_is_idle() {
             return;
         }

@@ -133,6 +133,7 @@ counts! {
     VolumesDeleted "volumes whose data was deleted",
     VolumesCopied "volumes copied",
     VolumesFromCopies "volumes filled from copies",
+    VolumesMoved "volumes unpacked by moves",
     CopiesFailed "copies of volumes that failed",
     KeptForVolumes "requests refused because of volumes",
     RollsDone "updates done",

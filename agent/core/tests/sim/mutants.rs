@@ -115,7 +115,9 @@ mutants! {
     // The runtime reports the end of a task with volumes as soon as it has asked the task to end.
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
     // A copy takes the place of a volume, and the tasks that write to the old one keep running.
-    CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); o.whim_every_ms = 500 },
+    CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
+    // A move unpacks the copy that it made while the services ran.
+    MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // An older runtime does not check the tasks, so they count as running after their grace.

@@ -190,6 +190,15 @@ fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: 
     state.apply(index, term, proposal)
 }
 
+/// A mutant: a move keeps its early copy in place of the last one.
+fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, Outcome) {
+    let early = state.moving().and_then(|moving| moving.next_part()).filter(|part| !part.snapshot.is_empty());
+    if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) = (&mut proposal.command, early) {
+        snapshot.clone_from(&early.snapshot);
+    }
+    state.apply(index, term, proposal)
+}
+
 /// A mutant: tasks keep the volume whose place a copy takes.
 fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
     let is_filled = matches!(proposal.command, Command::Volume(VolumeChange::Filled(_)));
@@ -280,6 +289,7 @@ impl Machine {
             Some(Mutant::NoticeForgotten) => apply_and_forget_notice,
             Some(Mutant::VolumeMovesWithItsTask) => apply_and_move_volumes,
             Some(Mutant::NodeRemovedWithItsData) => apply_and_forget_volumes,
+            Some(Mutant::MoveLosesWrites) => apply_and_keep_early_copy,
             Some(Mutant::CopyBesideItsVolume) => apply_and_keep_tasks,
             _ => State::apply,
         };
@@ -327,6 +337,7 @@ impl Machine {
             build: self.build(),
             on_trial: self.trial.map(|trial| trial.before),
             task_users: disco_core::model::node::TaskUsers::Own,
+            time_zone: String::new(),
         };
         let replica = Replica::new(config, self.disk.durable.clone(), seed, clock.read(world))
             .unwrap_or_else(|error| panic!("violation: a node does not start from its own disk: {error}"));

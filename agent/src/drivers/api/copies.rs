@@ -2,11 +2,12 @@
 //!
 //! The data passes through the leader. So each node has to trust only managers, as for all other work on volumes.
 
-use super::{Api, logs::Replies};
+use super::{Api, exec, logs::Replies};
 use crate::{
     drivers::{
         copies::{
-            keeper,
+            bucket::BucketFiles,
+            keeper::{self, Store},
             message::{ChildOrder, FromChild},
         },
         helpers,
@@ -15,7 +16,7 @@ use crate::{
     },
     model::{
         codec,
-        copies::{CopyOrder, CopyOutcome},
+        copies::{Access, BucketAccess, CopyOrder, CopyOutcome},
         ids::NodeId,
         io::Input,
         limits::COPY_MS_MAX,
@@ -44,6 +45,8 @@ const AHEAD: usize = 4;
 /// How often a node that has nothing to say shows that it is still there, and when the leader gives it up.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
+/// How long the command `backup.before` may take.
+const BEFORE_MAX: Duration = Duration::from_secs(3600);
 
 /// Carries out the order, and reports the result to the replica as `VolumeCopied`.
 pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
@@ -55,7 +58,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
             Err(refuse("unavailable", "the copy has taken too long"))
         };
         let outcome = connect(&api, &order).or(late).await.unwrap_or_else(|status| CopyOutcome::Failed(status.message().to_owned()));
-        api.replica.report(Input::VolumeCopied { repository: order.repository, volume: order.volume, outcome });
+        api.replica.report(Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome });
     };
     spawner.0.spawn(work).detach();
 }
@@ -65,9 +68,14 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
 /// # Errors
 /// The process that runs tasks does not answer.
 pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
-    let outputs = if ask.work == KEEP { keep(api, ask.number, pieces) } else { copy(api, ask, pieces).await? };
+    let folder = disco_copies::Folder(keeper::folder_of(&api.copies, ask.number));
+    Ok(with_signs(if ask.work == KEEP { keep(api, Box::new(folder), pieces) } else { copy(api, ask, pieces).await? }))
+}
+
+/// Adds an empty message whenever there was none for a while.
+fn with_signs(outputs: Outputs) -> Outputs {
     let sign = async_io::Timer::after(SIGN_EVERY);
-    Ok(Box::pin(stream::unfold((outputs, sign), |(mut outputs, mut sign)| async move {
+    Box::pin(stream::unfold((outputs, sign), |(mut outputs, mut sign)| async move {
         let silent = async {
             (&mut sign).await;
             Some(Ok(output(Vec::new())))
@@ -75,7 +83,7 @@ pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> 
         let next = outputs.next().or(silent).await?;
         sign.set_after(SIGN_EVERY);
         Some((next, (outputs, sign)))
-    })))
+    }))
 }
 
 /// The password with which a person opens a repository with `restic`. Only managers can derive it.
@@ -99,13 +107,27 @@ pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
     helpers::unblock(move || layers::delete(&folder)).await
 }
 
+/// Deletes a repository from its bucket, and reports the result to the replica as `VolumeDeleted`.
+pub fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
+    let (api, spool) = (api.clone(), api.copies.clone());
+    let spawner = api.peers.spawner().clone();
+    let work = async move {
+        // One at a time: a storage that does not answer must not occupy all helper threads.
+        static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
+        let Some(_turn) = TURN.try_lock() else { return api.replica.report(Input::VolumeDeleted { number, ok: false }) };
+        let done = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
+        let ok = done.inspect_err(|error| log::warn!("cannot delete old copies of a volume: {error}")).is_ok();
+        api.replica.report(Input::VolumeDeleted { number, ok });
+    };
+    spawner.0.spawn(work).detach();
+}
+
 fn output(piece: Vec<u8>) -> v1::VolumeOutput {
     v1::VolumeOutput { output: Some(Out::Piece(piece)) }
 }
 
 /// Gives access to the files of a repository.
-fn keep(api: &Api, repository: u64, pieces: Pieces) -> Outputs {
-    let folder = keeper::folder_of(&api.copies, repository);
+fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -117,7 +139,7 @@ fn keep(api: &Api, repository: u64, pieces: Pieces) -> Outputs {
     };
     api.peers.spawner().0.spawn(pass).detach();
     // It ends when the leader has closed the stream.
-    drop(helpers::unblock(move || keeper::serve(&folder, &asked, &answers)));
+    drop(helpers::unblock(move || keeper::serve(&mut *files, &asked, &answers)));
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
@@ -169,6 +191,12 @@ impl Side {
         Ok(Side { what, input, outputs, heard: Instant::now() })
     }
 
+    fn of_bucket(api: &Api, access: &BucketAccess) -> Result<Side, Status> {
+        let files = BucketFiles::new(access, api.copies.clone()).map_err(|error| refuse("invalid", error.to_string()))?;
+        let (input, pieces) = async_channel::bounded(AHEAD);
+        Ok(Side { what: "the bucket", input, outputs: with_signs(keep(api, Box::new(files), pieces)), heard: Instant::now() })
+    }
+
     async fn send(&mut self, piece: Vec<u8>) -> Result<(), Status> {
         let (what, input) = (self.what, &self.input);
         let late = async {
@@ -202,11 +230,35 @@ fn gone(what: &str, how: &str) -> Status {
     refuse("unavailable", format!("{what} {how}"))
 }
 
+/// Runs the command `backup.before`.
+async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
+    let Some(task) = &order.task else { return Ok(()) };
+    let late = async {
+        async_io::Timer::after(BEFORE_MAX).await;
+        Err(refuse("unavailable", "it has not ended within an hour"))
+    };
+    let done = exec::to_its_end(api, &order.holder, task, &order.how.before).or(late).await;
+    done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
+}
+
+/// Waits as long as `bytes` take at `rate` bytes a second. `free_at`: when the bytes before them had passed.
+async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
+    // Timers are late, so the transfer may catch up a little.
+    let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
+    *free_at = earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
+    async_io::Timer::at(*free_at).await;
+}
+
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
     let ask = |work: &str, number| v1::VolumeAsk { name: order.name.clone(), number, work: work.into(), node: String::new() };
-    let mut keeper = Side::open(api, &order.keeper, ask(KEEP, order.repository)).await?;
+    prepare(api, order).await?;
+    let mut keeper = match &order.keeper {
+        Access::Node(node) => Side::open(api, node, ask(KEEP, order.repository)).await?,
+        Access::Bucket(access) => Side::of_bucket(api, access)?,
+    };
     let mut holder = Side::open(api, &order.holder, ask(COPY, order.volume)).await?;
     holder.send(codec::encode(&ChildOrder::of(order))).await?;
+    let mut free_at = Instant::now();
     loop {
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
@@ -220,6 +272,9 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
                     return Ok(outcome);
+                }
+                if let Some(rate) = order.rate {
+                    pace(&mut free_at, piece.len(), rate).await;
                 }
                 if from_holder {
                     keeper.send(piece).await?

@@ -17,7 +17,7 @@ use crate::{
         task::{Exit, TaskNumber},
     },
 };
-use futures_lite::{StreamExt, stream};
+use futures_lite::{Stream, StreamExt, stream};
 use proto::v1::{self, exec_input::Input as In, exec_output::Output as Out};
 use std::{io::ErrorKind, sync::Arc};
 use tonic::{Code, Status, Streaming};
@@ -39,6 +39,38 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
     let inputs = stream::once(first).chain(input.map_while(Result::ok));
     let outputs = api.peers.task_exec(node, &address, inputs).await;
     Ok(Box::pin(outputs.map_err(|status| explain(unreachable, status))?))
+}
+
+/// Runs a program without input in a task of this node or another one. The program ends when the future is dropped.
+///
+/// # Errors
+/// The program cannot run, or has failed. Then the message has the end of what it wrote to its standard error.
+pub(super) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
+    const TOLD_BYTES_MAX: usize = 120;
+    let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
+    let (_open, rest) = async_channel::bounded(1);
+    let input = stream::once(v1::ExecInput { input: Some(In::End(Default::default())) }).chain(rest);
+    let mut outputs = if *node == api.node {
+        run(api, start, Box::pin(input.map(Ok))).await?
+    } else {
+        Box::pin(api.peers.task_exec(*node, address, stream::once(v1::ExecInput { input: Some(In::Start(start)) }).chain(input)).await?)
+    };
+    let mut told = Vec::new();
+    let end = loop {
+        match outputs.next().await.transpose()?.and_then(|next| next.output) {
+            Some(Out::ExitCode(0)) => return Ok(()),
+            Some(Out::ExitCode(code)) => break format!("exit code {code}"),
+            Some(Out::ExitSignal(signal)) => break format!("signal {signal}"),
+            Some(Out::Err(data)) => {
+                told.extend(data);
+                told.drain(..told.len().saturating_sub(TOLD_BYTES_MAX));
+            }
+            Some(_) => {}
+            None => break "its task has ended".into(),
+        }
+    };
+    let last = String::from_utf8_lossy(&told).trim().lines().last().map(|line| format!(": {line}")).unwrap_or_default();
+    Err(refuse("unavailable", end + &last))
 }
 
 /// A running task and its node.
@@ -92,7 +124,11 @@ pub(super) async fn find(api: &Api, principal: Principal, wanted: &str) -> Resul
     Ok(Found { task: task.id.clone(), node: from_proto::node_id(&task.node)?, address: node.address.clone(), unreachable })
 }
 
-async fn run(api: &Arc<Api>, start: v1::ExecStart, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+async fn run(
+    api: &Arc<Api>,
+    start: v1::ExecStart,
+    mut input: impl Stream<Item = Result<v1::ExecInput, Status>> + Send + Unpin + 'static,
+) -> Result<Outputs, Status> {
     let number = start.task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = number.ok_or_else(|| invalid("task", &start.task))?;
     let order = ExecOrder {

@@ -34,6 +34,8 @@ type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
 const AHEAD: usize = 4;
 const LOOK: &str = "look";
 const FILL: &str = "fill";
+/// Like `FILL`, but the new volume takes the place of one with its name.
+const REPLACE: &str = "replace";
 const PASSWORD: &str = "password";
 const DELETE: &str = "delete";
 
@@ -57,7 +59,7 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let password = copies::password(api, ask.number).await?;
             Ok(Box::pin(stream::once(Ok(output(Out::Piece(password.into_bytes()))))))
         }
-        FILL => {
+        FILL | REPLACE => {
             let (sender, replies) = async_channel::bounded(2);
             let api = api.clone();
             let spawner = api.peers.spawner().clone();
@@ -212,15 +214,16 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
     let import = u64::from_be_bytes(pki::random_bytes());
     let status = api.leaders_status(principal.clone()).await?;
     let (node, address) = if ask.node.is_empty() { roomiest(&status)? } else { place_of(&status, &ask.node)? };
-    let begin = v1::VolumeImport { name: ask.name.clone(), node: node.to_string(), import };
+    let replace = ask.work == REPLACE;
+    let begin = v1::VolumeImport { name: ask.name.clone(), node: node.to_string(), import, replace };
     write(&api, principal.clone(), Op::VolumeImport(begin)).await?;
     let status = api.leaders_status(principal.clone()).await?;
     let new = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
     let number = new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?.number;
-    let arrived = on_node(api.clone(), (node, address), v1::VolumeAsk { number, ..ask }, pieces).await;
+    let arrived = on_node(api.clone(), (node, address), v1::VolumeAsk { number, work: FILL.into(), ..ask }, pieces).await;
     let done = match arrived {
         Ok(data) => {
-            let restore = v1::VolumeRestore { number, replace: false, import: Some(import) };
+            let restore = v1::VolumeRestore { number, replace, import: Some(import) };
             write(&api, principal.clone(), Op::VolumeRestore(restore)).await.map(|()| data)
         }
         Err(status) => Err(status),

@@ -9,7 +9,7 @@ use crate::{
         images::order::{receive, send},
         room,
         runner::{
-            copying::{PAUSE, RESUME, YES},
+            copying::{PAUSE, RESUME, YES, enter_group},
             layers,
             volume_data::{COPY_LOCK, beside, look},
         },
@@ -17,7 +17,7 @@ use crate::{
     },
     model::{
         copies::{CopyOutcome, CopyRecord},
-        limits::{COPY_PAUSE_MS_MAX, COPY_SPOOL_BYTES_MAX},
+        limits::COPY_SPOOL_BYTES_MAX,
     },
 };
 use disco_copies::{GET_BYTES_MAX, Options, Place, Secret};
@@ -40,7 +40,7 @@ const FILES_MAX: u64 = 100_000;
 /// Copies must not slow down services. With a much lower priority, a copy would never end on a node whose processors are always busy.
 const NICE: i32 = 5;
 
-/// `arguments`: the path of the volume.
+/// `arguments`: the path of the volume, and that of a control group for this process if there is one.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(files), Some(runner), Some(path)) =
@@ -48,13 +48,15 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     else {
         return ExitCode::FAILURE;
     };
+    arguments.for_each(|group| enter_group(Path::new(&group)));
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
-    let (mut files, mut runner) = (Files(files.into()), UnixStream::from(runner));
-    let Ok(Some(order)) = receive::<ChildOrder>(&mut files.0) else { return ExitCode::FAILURE };
-    let outcome = carry_out(&order, &path, &mut files, &mut runner).unwrap_or_else(CopyOutcome::Failed);
-    if send(&mut files.0, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    let (mut files, mut runner) = (Files { stream: files.into(), is_full: false }, UnixStream::from(runner));
+    let Ok(Some(order)) = receive::<ChildOrder>(&mut files.stream) else { return ExitCode::FAILURE };
+    let outcome = carry_out(&order, &path, &mut files, &mut runner);
+    let outcome = outcome.unwrap_or_else(if files.is_full { CopyOutcome::Full } else { CopyOutcome::Failed });
+    if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
 fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut UnixStream) -> Result<CopyOutcome, String> {
@@ -70,7 +72,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     if let Some(snapshot) = &order.fill_from {
         // If the leader did not get the answer, it asks again.
         if !path.exists() {
-            fill(path, files, &secret, snapshot)?;
+            fill(path, files, &secret, snapshot, order.is_move)?;
         }
         return Ok(CopyOutcome::Filled);
     }
@@ -78,8 +80,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         return Err("the volume has no data: no task has used it yet".into());
     }
     let room = File::open(around).and_then(room::left).map_err(|error| format!("cannot look at the disk: {error}"))?;
-    if order.is_planned {
-        check_size(path, files)?;
+    if order.is_planned || order.is_move {
+        check_size(order, path, files)?;
     }
     let (began, mut paused_at) = (Instant::now(), None);
     let mut pause = |on: bool| {
@@ -88,15 +90,15 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         }
         // The services wait for this process now. Only root may raise a priority again.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
-        ask_runner(runner, on)
+        ask_runner(runner, on, order.pause_ms)
     };
     let options = Options {
         spool: around.to_owned(),
         spool_bytes_max: (room / 4).min(COPY_SPOOL_BYTES_MAX),
         host: "disco".into(),
         tags: vec![order.name.clone()],
-        skip: Vec::new(),
-        pause_max: Duration::from_millis(COPY_PAUSE_MS_MAX),
+        skip: order.skip.clone(),
+        pause_max: Duration::from_millis(order.pause_ms),
     };
     disco_copies::create(files, &secret).map_err(|error| error_text(&error))?;
     let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| error_text(&error))?;
@@ -113,8 +115,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     }))
 }
 
-/// Refuses the first copy of a large volume if no person has asked for it.
-fn check_size(path: &Path, files: &mut Files) -> Result<(), String> {
+/// Refuses to begin a repository that would crowd its keeper, and the first copy of a large volume if no person has asked for it.
+fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
     let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
         return Ok(());
@@ -122,23 +124,27 @@ fn check_size(path: &Path, files: &mut Files) -> Result<(), String> {
     let (room, data) = (files.room().map_err(cannot)?, look(path));
     let gib = |bytes: u64| bytes.div_ceil(1 << 30);
     if data.bytes > room / 2 {
+        files.is_full = true;
         let (has, room) = (gib(data.bytes), gib(room));
         return Err(format!("it has {has} GiB, more than half of the {room} GiB that the other node has free"));
     }
-    if data.bytes > UNASKED_BYTES_MAX || data.is_partial {
-        return Err(format!("its first copy transfers {} GiB or more: `disco volume backup` begins it", gib(data.bytes)));
+    if order.is_first && (data.bytes > UNASKED_BYTES_MAX || data.is_partial) {
+        return Err(format!("its first copy transfers {} GiB or more: `disco volume backup {}` begins it", gib(data.bytes), order.name));
     }
     Ok(())
 }
 
 /// Fills a new volume. It gets its name when all files are on the disk.
-fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str) -> Result<(), String> {
+fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool) -> Result<(), String> {
     let new = beside(path, "new");
     let cannot = |error: io::Error| format!("cannot write the volume: {error}");
     // An earlier process may have ended early.
     layers::delete(&new).and_then(|()| fs::create_dir(&new)).map_err(cannot)?;
     let filled = new.join(FOLDER);
-    disco_copies::restore(files, secret, snapshot, FOLDER, &filled).map_err(|error| error_text(&error))?;
+    let restored = disco_copies::restore(files, secret, snapshot, FOLDER, &filled).map_err(|error| error_text(&error))?;
+    if is_move && restored.without_owner > 0 {
+        return Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner));
+    }
     let sync = || {
         rustix::fs::syncfs(File::open(&filled)?)?;
         fs::rename(&filled, path)?;
@@ -155,23 +161,32 @@ fn error_text(error: &dyn std::error::Error) -> String {
 }
 
 /// Pauses the services of the volume, or lets them continue.
-fn ask_runner(runner: &mut UnixStream, on: bool) -> io::Result<()> {
+fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()> {
     runner.write_all(&[if on { PAUSE } else { RESUME }])?;
+    if on {
+        runner.write_all(&pause_ms.to_le_bytes())?;
+    }
     let mut answer = [0];
     runner.read_exact(&mut answer)?;
     match (answer[0], on) {
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
-        (_, false) => Err(io::Error::other("the services of the volume ran again before their data was copied")),
+        (_, false) => {
+            Err(io::Error::other("the services of the volume ran again before their data was copied: `backup.pause` allows a longer pause"))
+        }
     }
 }
 
-/// The files of the repository, on another node.
-struct Files(UnixStream);
+/// The files of the repository, on another node or in a bucket.
+struct Files {
+    stream: UnixStream,
+    /// The keeper has too little room.
+    is_full: bool,
+}
 
 impl Files {
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
-        send(&mut self.0, &FromChild::Ask(ask))
+        send(&mut self.stream, &FromChild::Ask(ask))
     }
 
     /// How many bytes the other node may store.
@@ -188,9 +203,10 @@ impl Files {
 
     /// The next part of an answer; `None`: it is complete.
     fn next(&mut self) -> io::Result<Option<FileAnswer>> {
-        match receive(&mut self.0)? {
+        match receive(&mut self.stream)? {
             Some(FileAnswer::Done) => Ok(None),
-            Some(FileAnswer::Failed { is_missing, why }) => {
+            Some(FileAnswer::Failed { is_missing, why, is_full }) => {
+                self.is_full |= is_full;
                 Err(io::Error::new(if is_missing { ErrorKind::NotFound } else { ErrorKind::Other }, why))
             }
             Some(part) => Ok(Some(part)),

@@ -16,17 +16,46 @@ pub fn folder_of(copies: &Path, repository: u64) -> PathBuf {
     copies.join(repository.to_string())
 }
 
+/// Where a keeper has the files of a repository.
+pub trait Store: Place {
+    /// Whether this file exists, and `put` could change it.
+    ///
+    /// # Errors
+    /// The place failed, or cannot be reached.
+    fn protects(&mut self, name: &str) -> io::Result<bool>;
+
+    /// How many more bytes it may store.
+    ///
+    /// # Errors
+    /// The place failed.
+    fn room(&self) -> io::Result<u64>;
+}
+
+impl Store for Folder {
+    fn protects(&mut self, name: &str) -> io::Result<bool> {
+        Ok(is_name(name) && self.0.join(name).exists())
+    }
+
+    fn room(&self) -> io::Result<u64> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
+        room::left(File::open(&self.0)?)
+    }
+}
+
 /// Answers the requests of a copying process until `asks` ends. Blocks, so it needs a thread of its own.
-pub fn serve(folder: &Path, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
-    let mut files = Folder(folder.to_owned());
+pub fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {
-            Ok(FromChild::Ask(ask)) => answer(&mut files, ask, asks, answers),
+            Ok(FromChild::Ask(ask)) => answer(files, ask, asks, answers),
             _ => Err(io::Error::new(ErrorKind::InvalidData, "an unknown request")),
         };
         let last = match answered {
             Ok(()) => FileAnswer::Done,
-            Err(error) => FileAnswer::Failed { is_missing: error.kind() == ErrorKind::NotFound, why: error.to_string() },
+            Err(error) => FileAnswer::Failed {
+                is_missing: error.kind() == ErrorKind::NotFound,
+                is_full: error.kind() == ErrorKind::StorageFull,
+                why: error.to_string(),
+            },
         };
         if send(answers, &last).is_err() {
             return;
@@ -34,15 +63,15 @@ pub fn serve(folder: &Path, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>)
     }
 }
 
-fn answer(files: &mut Folder, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) -> io::Result<()> {
+fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) -> io::Result<()> {
     match ask {
         FileAsk::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
-            // Nobody changes a file that exists: not even the node of the volume may damage earlier copies.
-            let exists = is_name(&name) && files.0.join(&name).exists();
-            let stored = match length {
-                _ if exists => Ok(()),
-                0..=GET_BYTES_MAX => has_room(&files.0, length).and_then(|()| files.put(&name, length, &mut content)),
+            // A file that exists never changes: not even the node of the volume may damage earlier copies.
+            let stored = match (files.protects(&name), length) {
+                (Err(error), _) => Err(error),
+                (Ok(true), _) => Ok(()),
+                (_, 0..=GET_BYTES_MAX) => has_room(files, length).and_then(|()| files.put(&name, length, &mut content)),
                 _ => Err(io::Error::new(ErrorKind::InvalidInput, format!("a file of {length} bytes is too large"))),
             };
             // The sender learns of the failure only when it has sent everything.
@@ -59,7 +88,7 @@ fn answer(files: &mut Folder, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers: &
             found.chunks(NAMES_MAX).try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
         }
         FileAsk::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("{name} must stay"))),
-        FileAsk::Room => send(answers, &FileAnswer::Room(room_for(&files.0)?)),
+        FileAsk::Room => send(answers, &FileAnswer::Room(files.room()?)),
         FileAsk::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
     }
 }
@@ -68,13 +97,8 @@ fn send(answers: &Sender<Vec<u8>>, answer: &FileAnswer) -> io::Result<()> {
     answers.send_blocking(codec::encode(answer)).map_err(|_| ErrorKind::BrokenPipe.into())
 }
 
-fn room_for(folder: &Path) -> io::Result<u64> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
-    room::left(File::open(folder)?)
-}
-
-fn has_room(folder: &Path, length: u64) -> io::Result<()> {
-    if room_for(folder)? < length {
+fn has_room(files: &dyn Store, length: u64) -> io::Result<()> {
+    if files.room()? < length {
         return Err(io::Error::new(ErrorKind::StorageFull, "the disk of the node that keeps the copies is full"));
     }
     Ok(())
@@ -141,7 +165,7 @@ mod tests {
             to_keeper.try_send(codec::encode(&FromChild::Ask(ask))).expect("it is unbounded");
         }
         drop(to_keeper);
-        serve(&folder.path().join("7"), &asks, &answers);
+        serve(&mut Folder(folder.path().join("7")), &asks, &answers);
         drop(answers);
         let mut got = Vec::new();
         let mut others = Vec::new();

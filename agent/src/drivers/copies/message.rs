@@ -26,18 +26,40 @@ pub struct ChildOrder {
     /// Fill the volume from this snapshot. `None`: copy the volume.
     #[n(3)]
     pub fill_from: Option<String>,
-    /// No person has asked for this copy, so the first one must be small enough.
+    /// No person has asked for this copy, so a new repository must fit into half of the keeper's free disk.
     #[n(4)]
     pub is_planned: bool,
     /// Read the copy back when it is ready.
     #[n(5)]
     pub is_to_prove: bool,
+    /// The volume has no copy yet in any repository.
+    #[n(6)]
+    pub is_first: bool,
+    /// The work belongs to a move.
+    #[n(7)]
+    pub is_move: bool,
+    /// See `Backup`.
+    #[n(8)]
+    pub pause_ms: u64,
+    #[n(9)]
+    pub skip: Vec<String>,
 }
 
 impl ChildOrder {
     pub fn of(order: &CopyOrder) -> ChildOrder {
-        let CopyOrder { name, secret, at_ms, fill_from, is_planned, is_to_prove, .. } = order.clone();
-        ChildOrder { name, secret, at_ms, fill_from, is_planned, is_to_prove }
+        let CopyOrder { name, secret, at_ms, fill_from, is_planned, is_to_prove, is_first, step, how, .. } = order.clone();
+        ChildOrder {
+            name,
+            secret,
+            at_ms,
+            fill_from,
+            is_planned,
+            is_to_prove,
+            is_first,
+            is_move: step.is_some(),
+            pause_ms: how.pause_ms,
+            skip: how.skip,
+        }
     }
 }
 
@@ -106,5 +128,8 @@ pub enum FileAnswer {
         /// Text for people.
         #[n(1)]
         why: String,
+        /// The disk is full.
+        #[n(2)]
+        is_full: bool,
     },
 }

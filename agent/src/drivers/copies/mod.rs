@@ -3,6 +3,7 @@
 //! The process `discod __copy` is a child of the runner, because only the runner may read the data of all services. It asks for the files of
 //! its repository over a socket. The daemon passes these requests on to the leader, and the leader to the node with the repository.
 
+pub mod bucket;
 pub mod child;
 pub mod keeper;
 pub mod message;

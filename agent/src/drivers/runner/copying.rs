@@ -3,7 +3,7 @@
 //! The runner counts on nothing that this process does: when it ends, or when it takes too long, the services continue. If the runner itself
 //! ends meanwhile, the next one finds a note on the disk and lets them continue.
 
-use super::{layers, message::Message, pause, record};
+use super::{cgroup, layers, message::Message, pause, record};
 use crate::{
     drivers::{helpers, syscall},
     model::limits::COPY_PAUSE_MS_MAX,
@@ -16,16 +16,23 @@ use std::{
     fs, io,
     os::unix::net::UnixStream,
     path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
     time::Duration,
 };
 
 /// Extension of the notes about paused services. Before it comes the number of the volume.
 const PAUSED: &str = "paused";
-/// The requests of the child. The answer to each is `YES` or `NO`.
+/// The requests of the child. The answer to each is `YES` or `NO`. After `PAUSE` come 8 bytes: the longest pause in milliseconds.
 pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
+/// The child itself needs a tenth of this, unless a folder has very many files. The limit also covers the files that the kernel caches for
+/// it, so that a large copy does not push those of the services out of memory.
+const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns how the child has failed, or
 /// `None`. `runner`: the runner's folder.
@@ -42,10 +49,14 @@ pub(super) async fn copy(
     let (ours, theirs) = UnixStream::pair()?;
     let ours = Async::new(ours)?;
     let note = runner.join(format!("{volume}.{PAUSED}"));
-    let work = layers::hand_over(files, "__copy", [path], Some(theirs.into()));
+    let group = make_group(messages).await;
+    let arguments = [path].into_iter().chain(group.as_ref().map(|(_, leaf)| leaf.into()));
+    let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
+    // The note alone does not show this: it may belong to another child, which has the lock of the volume.
+    let mut has_paused = false;
     let attend = async {
         // The other end closes when the child ends. Then `work` returns.
-        if let Err(error) = attend(&ours, volume, &note, messages).await
+        if let Err(error) = attend(&ours, volume, &note, messages, &mut has_paused).await
             && error.kind() != io::ErrorKind::UnexpectedEof
         {
             log::warn!("cannot pause the services of a volume: {error}");
@@ -56,15 +67,41 @@ pub(super) async fn copy(
     };
     let ended = work.or(attend).await;
     // The child may have ended while the services were paused.
-    if note.exists() {
+    if has_paused {
         hold(messages, volume, false).await;
         fs::remove_file(&note)?;
+    }
+    if let Some((cgroups, leaf)) = group {
+        helpers::unblock(move || cgroups.remove(&leaf)).await?;
     }
     ended
 }
 
+/// A control group for the child, if this node may make one. Because of its name, the next runner kills a child that this one leaves.
+async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>, PathBuf)> {
+    static LAST: AtomicU64 = AtomicU64::new(0);
+    let (answer, cgroups) = async_channel::bounded(1);
+    messages.send(Message::Cgroups(answer)).await.ok()?;
+    let cgroups = cgroups.recv().await.ok()??;
+    let name = format!("copy{}{}", cgroup::EXEC, LAST.fetch_add(1, Ordering::Relaxed));
+    helpers::unblock(move || cgroups.make(&name, Some(MEMORY_BYTES_MAX), None).ok().map(|(leaf, _)| (cgroups, leaf))).await
+}
+
+/// Moves the child into its control group. A copy without limits is better than none.
+pub fn enter_group(leaf: &Path) {
+    if let Err(error) = cgroup::enter(leaf, std::process::id()) {
+        log::warn!("cannot enter the control group for copies: {error}");
+    }
+}
+
 /// Carries out the child's requests until it ends.
-async fn attend(mut child: &Async<UnixStream>, volume: u64, note: &PathBuf, messages: &Sender<Message>) -> io::Result<()> {
+async fn attend(
+    mut child: &Async<UnixStream>,
+    volume: u64,
+    note: &PathBuf,
+    messages: &Sender<Message>,
+    has_paused: &mut bool,
+) -> io::Result<()> {
     let mut ask = [0];
     loop {
         child.read_exact(&mut ask).await?;
@@ -72,16 +109,20 @@ async fn attend(mut child: &Async<UnixStream>, volume: u64, note: &PathBuf, mess
             child.write_all(&[NO]).await?;
             continue;
         }
+        let mut pause_ms = [0; 8];
+        child.read_exact(&mut pause_ms).await?;
         fs::write(note, [])?;
+        *has_paused = true;
         let paused = hold(messages, volume, true).await;
         child.write_all(&[if paused { YES } else { NO }]).await?;
         let late = async {
-            async_io::Timer::after(Duration::from_millis(COPY_PAUSE_MS_MAX)).await;
+            async_io::Timer::after(Duration::from_millis(u64::from_le_bytes(pause_ms).min(COPY_PAUSE_MS_MAX))).await;
             Ok(false)
         };
         let resume = async { child.read_exact(&mut ask).await.map(|()| true) };
         let in_time = resume.or(late).await;
         let held = hold(messages, volume, false).await;
+        *has_paused = false;
         fs::remove_file(note)?;
         // If the time was over, the answer follows the child's next request.
         if in_time? {

@@ -1,6 +1,7 @@
 //! The messages to the supervisor: from the daemon, and from the futures that wait for something.
 
 use super::{
+    cgroup::Cgroups,
     exec::Beside,
     packets::Lost,
     record::TaskFile,
@@ -16,6 +17,7 @@ use crate::{
 };
 use async_channel::{Receiver, Sender};
 use futures_lite::FutureExt;
+use std::sync::Arc;
 
 pub enum Message {
     /// A daemon has connected. It replaces the daemon that was connected before.
@@ -58,6 +60,8 @@ pub enum Message {
         on: bool,
         answer: Sender<bool>,
     },
+    /// Asks for the control groups of this node.
+    Cgroups(Sender<Option<Arc<Cgroups>>>),
     /// Asks to run a program beside this task.
     Exec {
         task: TaskNumber,

@@ -5,8 +5,17 @@
 //!
 //! Rules of the kernel (Documentation/admin-guide/cgroup-v2.rst): `cgroup.freeze` takes 1 and 0; a frozen group can still be killed.
 
+use super::cgroup::EXEC;
 use crate::drivers::syscall::{self, SIGCONT, SIGSTOP};
-use std::{fs, io, path::Path};
+use std::{
+    fs, io,
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// A process stops only when its system call has ended, and `fsync` can take seconds.
+const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 
 /// `pid` leads the task's process group, and is alive or not reaped yet. Pausing twice is the same as pausing once.
 ///
@@ -20,4 +29,25 @@ pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
         // Always send SIGCONT: an earlier runner may have paused the task with SIGSTOP.
         false => syscall::signal_group(pid, SIGCONT),
     }
+}
+
+/// Completes [`pause`] for a copy: also pauses or resumes the task's programs of `disco exec` and `disco run`, which have groups beside the
+/// task's. Returns when all processes have stopped; `false`: some have not.
+pub fn for_copy(group: &Path, on: bool) -> bool {
+    let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
+    let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();
+    let mut groups: Vec<PathBuf> =
+        beside.filter(|entry| entry.file_name().to_string_lossy().starts_with(&prefix)).map(|entry| entry.path()).collect();
+    // This fails if the program has just ended.
+    groups.retain(|group| fs::write(group.join("cgroup.freeze"), if on { "1" } else { "0" }).is_ok());
+    groups.push(group.to_owned());
+    let runs = |group: &PathBuf| fs::read_to_string(group.join("cgroup.events")).is_ok_and(|events| events.contains("frozen 0"));
+    let until = Instant::now() + FROZEN_WITHIN;
+    while on && groups.iter().any(runs) {
+        if Instant::now() >= until {
+            return false;
+        }
+        thread::sleep(Duration::from_millis(2));
+    }
+    true
 }

@@ -109,6 +109,9 @@ pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, Running>, volume: u64,
         let was_copied = std::mem::replace(&mut task.is_copied, on);
         let is_done = task.is_paused || task.freeze(*number, on).await;
         all_paused &= is_done && (on || was_copied);
+        if let Some(group) = task.cgroup.clone() {
+            all_paused &= helpers::unblock(move || pause::for_copy(Path::new(&group), on)).await;
+        }
     }
     all_paused
 }

@@ -60,7 +60,10 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
         Wire::UpgradeFinish(v1::UpgradeFinish {}) => Op::UpgradeFinish,
         Wire::VolumeRemove(remove) => volume(VolumeChange::Remove { name: remove.name, used: remove.used }),
         Wire::VolumeRestore(v1::VolumeRestore { number, replace, import }) => volume(VolumeChange::Restore { number, replace, import }),
-        Wire::VolumeImport(new) => volume(VolumeChange::Import { name: new.name, node: node_id(&new.node)?, import: new.import }),
+        Wire::VolumeImport(new) => {
+            volume(VolumeChange::Import { name: new.name, node: node_id(&new.node)?, import: new.import, replace: new.replace })
+        }
+        Wire::VolumeMove(v1::VolumeMove { name, node }) => volume(VolumeChange::Move { name, node: node_id(&node)? }),
         Wire::VolumeDelete(v1::VolumeDelete { number }) => volume(VolumeChange::Delete { number, early: true }),
         Wire::VolumeCopy(v1::VolumeCopy { name, node }) => {
             let node = if node.is_empty() { None } else { Some(node_id(&node)?) };
@@ -131,6 +134,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
         },
         wall_ms: request.wall_ms,
         task_users: TaskUsers::parse(&request.task_users),
+        time_zone: request.time_zone,
         name: request.name,
         labels: request.labels.into_iter().collect(),
         unreached: request.unreached,

@@ -109,7 +109,8 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let v1::Volume { name, node, made_ms, used_by, number, copies, .. } = volume;
     let copies = copies.iter().map(|copies| {
         json!({
-            "node": copies.node, "at_ms": (copies.at_ms > 0).then_some(copies.at_ms), "bytes": copies.bytes, "snapshot": some(&copies.snapshot),
+            "node": some(&copies.node), "bucket": some(&copies.bucket),
+            "at_ms": (copies.at_ms > 0).then_some(copies.at_ms), "bytes": copies.bytes, "snapshot": some(&copies.snapshot),
             "proved_ms": (copies.proved_ms > 0).then_some(copies.proved_ms),
             "due": copies.due, "problem": some(&copies.problem),
         })
@@ -117,6 +118,7 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let copies: Vec<Value> = copies.collect();
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
+        "moves_to": some(&volume.moves_to),
     })
 }
 

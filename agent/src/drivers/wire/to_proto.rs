@@ -6,20 +6,20 @@ use crate::model::{
     certificate::CertificateView,
     codec,
     container::Image,
-    copies::Repository,
+    copies::{MoveStep, Repository},
     event::Event,
-    ids::{MemberId, NodeId},
+    ids::{ClusterId, MemberId, NodeId},
     image::ImageView,
     instance::InstanceRecord,
     local_files::WantedFiles,
     node::{NodeRecord, NodeState, Role, TaskUsers, UNREACHABLE},
     open_port::{self, OpenPort},
     public::PublicName,
-    query::{Peer, PlannedChange, Principal, RecoverView, Report, ServiceView, StatusView, View, VolumeView, Written, WrongClock},
+    query::{Peer, PlannedChange, Principal, RecoverView, Report, ServiceView, StatusView, View, Written, WrongClock},
     schedule::{Run, Schedule},
     service::{Rollout, single_of},
     task::{Exit, Orders, TaskRecord, TaskState},
-    volume::{GivenUpVolume, VolumeRecord},
+    volume::{GivenUpVolume, VolumeRecord, VolumeView},
 };
 use proto::v1;
 use std::collections::{BTreeMap, BTreeSet};
@@ -110,6 +110,7 @@ pub fn report(report: &Report) -> v1::ReportRequest {
         shows: report.certificate_status.server_ca,
         wall_ms: report.wall_ms,
         task_users: report.task_users.as_str().into(),
+        time_zone: report.time_zone.clone(),
         name: report.name.clone(),
         labels: report.labels.clone().into_iter().collect(),
         unreached: report.unreached.clone(),
@@ -154,7 +155,7 @@ pub fn status(view: StatusView) -> v1::Status {
         script_applied: first.applied,
         script_error: first.error,
         projects: view.projects.into_iter().map(projects::status).collect(),
-        volumes: view.volumes.into_iter().map(volume).collect(),
+        volumes: view.volumes.into_iter().map(|one| volume(one, view.cluster)).collect(),
         given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).collect(),
         images: view.images.into_iter().map(image).collect(),
         certificates: view.certificates.into_iter().map(certificate).collect(),
@@ -162,17 +163,35 @@ pub fn status(view: StatusView) -> v1::Status {
     }
 }
 
-fn volume(view: VolumeView) -> v1::Volume {
+fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
     let VolumeRecord { node, made_ms, number } = view.record;
-    let copies = view.copies.into_iter().map(copies).collect();
-    v1::Volume { name: view.name, node: node.to_string(), made_ms, used_by: view.used_by, number, copies, ..Default::default() }
+    let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
+    let moves_to = view.moves.map(|(to, _)| to.to_string()).unwrap_or_default();
+    let move_step = view.moves.map_or("", |(_, step)| match step {
+        MoveStep::Early => "early",
+        MoveStep::Last => "last",
+        MoveStep::Fill => "fill",
+    });
+    v1::Volume {
+        name: view.name,
+        node: node.to_string(),
+        made_ms,
+        used_by: view.used_by,
+        number,
+        copies,
+        moves_to,
+        move_step: move_step.into(),
+        ..Default::default()
+    }
 }
 
-fn copies((repository, copies): (u64, Repository)) -> v1::VolumeCopies {
-    let Repository { node, newest, is_due: due, problem, changed_ms, proved_ms, .. } = copies;
+fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {
+    let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
+    let bucket = copies.folder(cluster, repository).map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path)).unwrap_or_default();
+    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, .. } = copies;
     let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
     let proved_ms = proved_ms.unwrap_or_default();
-    v1::VolumeCopies { repository, node: node.to_string(), at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms }
+    v1::VolumeCopies { repository, node, bucket, at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms }
 }
 
 fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
@@ -186,6 +205,7 @@ fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
         deleted_ms,
         import: volume.import,
         from_copy: volume.copy.is_some(),
+        replaced: volume.is_replaced,
         ..Default::default()
     }
 }

@@ -27,6 +27,18 @@ pub enum VolumeCommand {
     Password {
         name: String,
     },
+    Move {
+        name: String,
+        node: String,
+        yes: bool,
+    },
+    /// `restore --from`.
+    Refill {
+        name: String,
+        from: String,
+        to: Option<String>,
+        yes: bool,
+    },
     /// `to`, `new_name`: only for copies.
     Restore {
         name: String,
@@ -84,29 +96,44 @@ NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it:
         flags: &[
             valued("to", "NODE", "the node that gets the copy (default: the volume's node; if it is lost, the one with the copy)"),
             valued("as", "NEW", "make another volume of this name from the newest copy"),
+            valued("from", "FOLDER", "take the files of a folder of this machine in place of a copy"),
             YES,
         ],
         summary: "bring a volume back that was given up, or go on with its newest copy",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to or --as, the newest copy becomes a volume.\nThe data that it replaces stays on its node.",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to or --as, the newest copy becomes a volume.\nThe data that it replaces stays on its node; with --from, for 7 days.",
         parse: |w| {
             let [to, new_name] = ["to", "as"].map(|flag| w.value(flag).map(str::to_owned));
+            if let Some(from) = w.value("from").map(str::to_owned) {
+                let name = new_name.unwrap_or_else(|| w.required(0));
+                return Ok(Command::Volume(VolumeCommand::Refill { name, from, to, yes: w.switch("yes") }));
+            }
             Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, yes: w.switch("yes") }))
         },
+    },
+    Spec {
+        words: &["volume", "move"],
+        operands: &[needs("NAME"), needs("NODE")],
+        flags: &[YES],
+        summary: "move a volume and its services to another node",
+        about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
+The cluster completes the move even if you interrupt this command. To cancel it, name the node that the volume is on.
+If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "password"],
         operands: &[needs("NAME")],
         flags: &[],
         summary: "show the password of a volume's copies, for the program `restic`",
-        about: "The copies are in the folder copies/NUMBER in the data dir of the node that keeps them.\nSee docs/backups.md.",
+        about: "The copies are in the folder copies/NUMBER in the data dir of the node that keeps them, or in a bucket.\nThe password stays the same for all later copies of the volume. See docs/backups.md.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Password { name: w.required(0) })),
     },
     Spec {
         words: &["volume", "backup"],
         operands: &[needs("NAME")],
         flags: &[valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)")],
-        summary: "copy a volume to another node now",
-        about: "The services that use the volume are paused for a moment, so that all files fit together.\nLater copies only transfer what has changed.",
+        summary: "copy a volume now, to another node or to the bucket in cluster.js",
+        about: "The services that use the volume are paused for a moment, so that all files fit together.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Backup { name: w.required(0), to: w.value("to").map(str::to_owned) })),
     },
 ];
@@ -137,6 +164,11 @@ mod tests {
                     new_name: Some("old".into()),
                     yes: true,
                 }),
+            ),
+            ("volume move data n2", Command::Volume(VolumeCommand::Move { name: "data".into(), node: "n2".into(), yes: false })),
+            (
+                "volume restore data --from old",
+                Command::Volume(VolumeCommand::Refill { name: "data".into(), from: "old".into(), to: None, yes: false }),
             ),
             ("volume password data", Command::Volume(VolumeCommand::Password { name: "data".into() })),
             ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None })),

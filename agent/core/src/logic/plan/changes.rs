@@ -3,13 +3,15 @@
 use crate::{
     logic::state::State,
     model::{
+        backup::Backups,
+        limits::COPY_RATE,
         notice,
         project::Project,
         query::PlannedChange,
         script::Declaration,
         service::{Replicas, ServiceRecord, ServiceSpec, single_of},
         settings::{BelowMin, Settings},
-        units::duration,
+        units::{duration, size},
     },
 };
 use std::collections::{BTreeMap, BTreeSet};
@@ -64,11 +66,16 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
             Some(record) => add('~', subject, format!("{} -> {}", shown(&String::from_utf8_lossy(&record.value)), shown(value))),
         }
     }
-    let before = state.script_of(project).and_then(|script| script.copied.clone()).unwrap_or_default();
-    let after = declaration.copied.clone().unwrap_or_default();
-    for name in before.symmetric_difference(&after) {
-        let detail = if after.contains(name) { "a copy every night" } else { "no more copies every night" };
-        add('~', format!("volume {}", project.short_name(name)), detail.into());
+    let usual = Backups::default();
+    let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
+    let after = declaration.backups.as_deref().unwrap_or(&usual);
+    if (&before.bucket, before.rate) != (&after.bucket, after.rate) {
+        let to = after.bucket.as_ref().map_or("another node".into(), |bucket| format!("s3://{} at {}", bucket.path, bucket.endpoint));
+        add('~', "copies of volumes".into(), format!("to {to}, at most {} a second", size(after.rate.unwrap_or(COPY_RATE))));
+    }
+    let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
+    for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
+        add('~', format!("volume {}", project.short_name(name)), after.of(name).to_string());
     }
     changes
 }

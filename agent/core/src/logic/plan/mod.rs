@@ -5,6 +5,7 @@
 
 mod address;
 mod attachment;
+mod backups;
 mod certificates;
 mod changes;
 mod copies;
@@ -17,6 +18,7 @@ mod liveness;
 mod machines;
 mod members;
 mod minimum;
+mod moves;
 mod observed;
 pub mod placement;
 mod reach;
@@ -31,6 +33,7 @@ mod users;
 mod volumes;
 
 pub use address::provider_view;
+pub use backups::notes as copies_notes;
 pub use certificates::{CertificateStep, order_failed, renewal_ms};
 pub use changes::changes;
 pub use members::can_change_role;
@@ -135,6 +138,8 @@ pub enum Call {
         /// The volume's number.
         volume: u64,
     },
+    /// Deletes the repository with this number from its bucket.
+    DeleteFromBucket(u64),
     Certificate(CertificateStep),
     /// Makes these all addresses of a public name.
     Dns {
@@ -155,7 +160,7 @@ impl Call {
             Call::Enlist { member, .. } => CallKey::Enlist(*member),
             Call::Discharge { member, .. } => CallKey::Discharge(*member),
             Call::Test { node } => CallKey::Test(*node),
-            Call::DeleteVolume { number, .. } => CallKey::DeleteVolume(*number),
+            Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
             Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
             Call::Certificate(_) => CallKey::Certificate,
             Call::Dns { .. } => CallKey::Dns,
@@ -184,6 +189,8 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     services::decide(input, &mut decisions);
     images::decide(input, &mut decisions);
     volumes::decide(input, &mut decisions);
+    backups::decide(input, &mut decisions);
+    moves::decide(input, &mut decisions);
     copies::decide(input, &mut decisions);
     certificates::decide(input, &mut decisions);
     dns::decide(input, &mut decisions);
@@ -212,7 +219,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.push(Problem::new("ca", format!("the CA is being replaced ({}): {who}", rotation.stage.as_str())));
     }
     services::problems(input, unplaced, &mut problems);
-    copies::problems(input, &mut problems);
+    backups::problems(input, &mut problems);
     certificates::problems(input, &mut problems);
     dns::problems(input, &mut problems);
     for project in input.state.projects() {
@@ -248,6 +255,10 @@ impl PlanInput<'_> {
     /// How long a node has been in its state, milliseconds.
     fn in_state_ms(&self, node: &NodeRecord) -> u64 {
         self.waited_ms(node.since_ms)
+    }
+
+    fn has_alive(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_some_and(|node| self.is_alive(node))
     }
 
     fn is_alive(&self, node: &NodeRecord) -> bool {

@@ -90,6 +90,9 @@ impl<'a> FreeCapacity<'a> {
     /// # Errors
     /// Why no node is suitable, as one sentence.
     pub fn place(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
+        if let Some(why) = self.state.waits_for_move(spec) {
+            return Err(why);
+        }
         let node = match self.node_of_volumes(spec)? {
             None => self.choose(service, version, spec, among)?,
             Some(node) => self.choose(service, version, spec, Some(node)).map_err(|why| format!("{why}; {}", self.bound(spec, node)))?,
@@ -101,6 +104,16 @@ impl<'a> FreeCapacity<'a> {
         *slot.runs.entry((service, version)).or_default() += 1;
         self.volumes.extend(spec.data().map(|name| (name, node)));
         Ok(node)
+    }
+
+    /// Reserves room for one task of the service on this node, wherever its volumes are now.
+    ///
+    /// # Errors
+    /// Why the node is not suitable.
+    pub fn reserve(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, node: NodeId) -> Result<(), String> {
+        self.choose(service, version, spec, Some(node))?;
+        self.slots.entry(node).and_modify(|slot| slot.take(service, spec));
+        Ok(())
     }
 
     /// Counts a task as ended, to find out what could be placed then.

@@ -11,7 +11,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             if volume.kept_ms().is_some_and(|kept_ms| input.waited_ms(volume.since_ms) >= kept_ms) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
-        } else if input.state.nodes.get(&node).is_some_and(|node| input.is_alive(node))
+        } else if input.has_alive(node)
+            && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
             decisions.push(Decision::Call(Call::DeleteVolume { node, name: Some(volume.name.clone()), number }));

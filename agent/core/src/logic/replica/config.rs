@@ -60,6 +60,8 @@ pub struct Config {
     /// because the previous program may run again.
     pub on_trial: Option<u32>,
     pub task_users: TaskUsers,
+    /// The rule of the machine's time zone (see `Zone::parse`); empty: UTC.
+    pub time_zone: String,
 }
 
 /// Which log commands this build of the program understands, and how it applies them. `discod` always uses the default. Tests also simulate

@@ -238,6 +238,7 @@ impl Replica {
             certificate_status: self.certificate_status.unwrap_or_default(),
             wall_ms: self.now.wall,
             task_users: self.config.task_users,
+            time_zone: self.config.time_zone.clone(),
             name: self.config.name.clone(),
             labels: self.config.labels.clone(),
             unreached: Vec::new(),

@@ -2,19 +2,18 @@
 
 use super::Replica;
 use crate::{
-    logic::{
-        plan::{Call, CallKey},
-        seal::derived_key,
-        state::bounded,
-    },
+    logic::{plan::CallKey, seal::derived_key, state::bounded},
     model::{
+        backup::{Backup, NIGHTLY},
         command::Command,
-        copies::{CopyOrder, CopyOutcome, CopyRecord},
+        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord, Keeper, MoveStep},
         ids::{NodeId, Ticket},
         io::Effect,
-        limits::EVENT_TEXT_BYTES_MAX,
+        limits::{COPY_RATE, EVENT_TEXT_BYTES_MAX},
+        project::Project,
         query::Answer,
-        secret::SecretValue,
+        secret::{SecretName, SecretValue},
+        task::TaskState,
         volume::VolumeChange,
     },
 };
@@ -25,66 +24,140 @@ const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
 impl Replica {
     /// Begins the work on this volume. `None`: the state has changed, and there is nothing to do.
     pub(super) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
-        let source = self.state.repository(repository)?;
-        let new = self.state.given_up_volumes().find(|new| new.record.number == volume);
-        let (name, record, fill_from) = match new {
-            Some(new) => (new.name.as_str(), &new.record, Some(new.copy.as_ref()?.snapshot.clone())),
-            None => self.state.volume_by_number(volume).map(|(name, record)| (name, record, None))?,
+        let keeper = match self.state.repository(repository)?.keeper {
+            Keeper::Node(node) => Ok(Access::Node(self.with_address(node)?)),
+            Keeper::Bucket(_) => self.bucket_access(repository)?.map(Access::Bucket),
         };
-        let place = |node: NodeId| Some((node, self.state.nodes.get(&node)?.address.clone()));
-        let at_ms = self.clock.reading(self.now.mono);
-        let order = CopyOrder {
-            repository,
-            keeper: place(source.node)?,
-            secret: self.secret_of_copies(repository)?,
-            name: name.to_owned(),
-            volume,
-            holder: place(record.node)?,
-            at_ms,
-            fill_from,
-            is_planned: source.is_planned,
-            is_to_prove: source.proved_ms.is_none_or(|proved| at_ms >= proved.saturating_add(PROVED_EVERY_MS)),
+        let order = match keeper {
+            Ok(keeper) => Ok(self.copy_order(repository, volume, keeper)?),
+            Err(why) => Err(why),
         };
-        self.leading.as_mut()?.observed.begin(Call::CopyVolume { repository, volume }.key(), self.now.mono);
-        self.effects.push_back(Effect::CopyVolume(Box::new(order)));
+        self.leading.as_mut()?.observed.begin(CallKey::CopyVolume(volume), self.now.mono);
+        match order {
+            Ok(order) => self.effects.push_back(Effect::CopyVolume(Box::new(order))),
+            Err(why) => self.handle_copied(repository, volume, None, CopyOutcome::Failed(why)),
+        }
         Some(())
     }
 
+    fn copy_order(&self, repository: u64, volume: u64, keeper: Access) -> Option<CopyOrder> {
+        let state = &self.state;
+        let new = state.given_up_volumes().find(|new| new.record.number == volume);
+        let (name, record) = new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume))?;
+        let at_ms = self.clock.reading(self.now.mono);
+        // Moves and restores take all files, as fast as possible.
+        let plain = CopyOrder {
+            repository,
+            keeper,
+            secret: self.secret_of_copies(repository)?,
+            name: name.to_owned(),
+            volume,
+            holder: self.with_address(record.node)?,
+            at_ms,
+            fill_from: None,
+            is_planned: false,
+            is_to_prove: false,
+            is_first: false,
+            how: Backup { pause_ms: 0, ..NIGHTLY.clone() },
+            task: None,
+            rate: None,
+            step: None,
+        };
+        if let Some(moving) = state.moving()
+            && let Some(part) = moving.next_part().filter(|part| part.new == volume)
+        {
+            let step = Some((volume, moving.step));
+            return Some(match moving.step {
+                MoveStep::Early | MoveStep::Last => CopyOrder { step, volume: part.old, holder: self.with_address(moving.from)?, ..plain },
+                MoveStep::Fill => CopyOrder { step, fill_from: Some(part.snapshot.clone()), ..plain },
+            });
+        }
+        if let Some(new) = new {
+            return Some(CopyOrder { fill_from: Some(new.copy.as_ref()?.snapshot.clone()), ..plain });
+        }
+        let (copies, how) = (state.repository(repository)?, state.backup_of(name).clone());
+        let running = state.tasks.values().filter(|task| task.wanted && task.seen.state == TaskState::Running && task.node == record.node);
+        let users = running.filter(|task| !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service));
+        Some(CopyOrder {
+            is_planned: copies.is_planned,
+            is_to_prove: copies.proved_ms.is_none_or(|proved| at_ms >= proved.saturating_add(PROVED_EVERY_MS)),
+            is_first: state.repositories_of(volume).all(|(_, copies)| copies.newest.is_none()),
+            task: users
+                .min_by_key(|task| (state.rank_of(&task.service), &task.service))
+                .map(|task| format!("{}.{}", task.service, task.number.0)),
+            rate: Some(state.backups_of(name).and_then(|backups| backups.rate).unwrap_or(COPY_RATE)),
+            how,
+            ..plain
+        })
+    }
+
+    fn with_address(&self, node: NodeId) -> Option<(NodeId, String)> {
+        Some((node, self.state.nodes.get(&node)?.address.clone()))
+    }
+
+    /// `None`: the repository is not in a bucket. The error says that the secret with the key is missing.
+    fn bucket_access(&self, number: u64) -> Option<Result<BucketAccess, String>> {
+        let repository = self.state.repository(number)?;
+        let folder = repository.folder(self.state.cluster, number)?;
+        let name = SecretName::new(Project::of(&repository.name), &folder.key);
+        let key = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?));
+        Some(key.map(|key| BucketAccess { folder, key }).ok_or_else(|| name.missing()))
+    }
+
+    pub(super) fn delete_from_bucket(&mut self, repository: u64) {
+        let (Some(access), Some(leading)) = (self.bucket_access(repository), &mut self.leading) else { return };
+        let key = CallKey::DeleteVolume(repository);
+        leading.observed.begin(key, self.now.mono);
+        match access {
+            Ok(access) => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
+            // A person has removed the key, so the files stay in the bucket.
+            Err(_) => self.handle_node_answer(key, true),
+        }
+    }
+
     pub(super) fn handle_copies_secret(&mut self, ticket: Ticket, repository: u64) {
-        let secret = self.state.repository(repository).and_then(|_| self.secret_of_copies(repository));
+        let secret = self.secret_of_copies(repository);
         self.reply(ticket, Answer::CopiesSecret(secret));
     }
 
     /// Every manager can derive the secret of each repository, so no log entry contains it.
-    pub(super) fn secret_of_copies(&self, repository: u64) -> Option<SecretValue> {
-        let keyring = self.config.keyring.as_ref()?;
-        Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {repository}")).to_vec()))
+    fn secret_of_copies(&self, repository: u64) -> Option<SecretValue> {
+        let (keyring, name) = (self.config.keyring.as_ref()?, &self.state.repository(repository)?.name);
+        Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec()))
     }
 
-    pub(super) fn handle_copied(&mut self, repository: u64, volume: u64, outcome: CopyOutcome) {
-        let key = CallKey::CopyVolume(volume);
+    /// `volume` and `step`: as in the order.
+    pub(super) fn handle_copied(&mut self, repository: u64, volume: u64, step: Option<(u64, MoveStep)>, outcome: CopyOutcome) {
+        let key = CallKey::CopyVolume(step.map_or(volume, |(new, _)| new));
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(key)) else { return };
         leading.observed.end_key(key);
-        if !matches!(outcome, CopyOutcome::Failed(_) | CopyOutcome::Busy) {
+        if matches!(outcome, CopyOutcome::Copied(_) | CopyOutcome::Filled) {
             leading.observed.succeeded(key);
         }
         // After a success too: the plan must not begin again before the entry below is applied.
         leading.observed.back_off(key, self.now.mono);
-        let is_new = self.state.given_up_volumes().any(|new| new.record.number == volume);
-        let change = match outcome {
-            CopyOutcome::Copied(copy) if copy.snapshot.len() != 64 || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                let why = "the volume's node names a copy that cannot exist".into();
-                VolumeChange::CopyFailed { repository, volume: None, why }
+        let is_new = self.state.given_up_volumes().any(|new| new.record.number == volume && new.import.is_some());
+        let failed = |why: &str, is_full: bool| {
+            let why = bounded(why, EVENT_TEXT_BYTES_MAX);
+            match step {
+                Some(_) => VolumeChange::MoveFailed { repository, why, is_final: is_full },
+                None => VolumeChange::CopyFailed { repository, volume: is_new.then_some(volume), why, is_full },
             }
-            CopyOutcome::Copied(copy) => {
+        };
+        let change = match (outcome, step) {
+            (CopyOutcome::Copied(copy), _) if copy.snapshot.len() != 64 || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
+                failed("the volume's node names a copy that cannot exist", false)
+            }
+            (CopyOutcome::Copied(copy), Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: copy.snapshot },
+            (CopyOutcome::Filled, Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: String::new() },
+            (CopyOutcome::Copied(copy), None) => {
                 let at_ms = copy.at_ms.min(self.clock.reading(self.now.mono));
                 VolumeChange::Copied { repository, copy: CopyRecord { at_ms, ..copy } }
             }
-            CopyOutcome::Filled => VolumeChange::Filled(volume),
-            CopyOutcome::Failed(why) => {
-                VolumeChange::CopyFailed { repository, volume: is_new.then_some(volume), why: bounded(&why, EVENT_TEXT_BYTES_MAX) }
-            }
-            CopyOutcome::Busy => return,
+            (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
+            (CopyOutcome::Failed(why), _) => failed(&why, false),
+            (CopyOutcome::Full(why), _) => failed(&why, true),
+            (CopyOutcome::Busy, _) => return,
         };
         self.propose_soon(Command::Volume(change));
     }

@@ -162,6 +162,7 @@ impl Replica {
                 .chain(self.own_news())
                 .chain(self.own_update())
                 .chain(self.own_description().command)
+                .chain(self.state.zone_change(self.config.node, &self.config.time_zone))
                 .chain(self.certificate_status_update())
                 .chain(self.forget_clients())
                 .map(Decision::Propose),
@@ -259,6 +260,7 @@ impl Replica {
                 return self.effects.push_back(Effect::DeleteVolume { node: *node, address, name: name.clone(), number: *number });
             }
             Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
+            Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
             Call::Certificate(step) => return self.ask_authority(step),
             Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
             Call::Launch(operation) => match self.launch_request(*operation) {

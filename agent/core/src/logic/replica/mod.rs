@@ -276,7 +276,7 @@ impl Replica {
             Input::Discharged { member, ok, .. } => self.handle_node_answer(CallKey::Discharge(member), ok),
             Input::Tested { node, address, obstacle } => self.handle_tested(node, address, obstacle),
             Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
-            Input::VolumeCopied { repository, volume, outcome } => self.handle_copied(repository, volume, outcome),
+            Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),
             Input::Provided { id, outcome } => self.handle_provided(id, outcome),
             Input::Certified { id, name, outcome } => self.handle_certified(id, &name, outcome),
             Input::DnsSet { id, name, addresses, outcome } => self.handle_dns_set(id, &name, addresses, outcome),

@@ -12,6 +12,7 @@ use crate::model::{
     node::{NodeRecord, is_address},
     notice::Problem,
     query::{Answer, Report},
+    volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -44,6 +45,7 @@ impl Allowances {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
                 (*node, false)
             }
+            Command::Volume(VolumeChange::Zone { node, .. }) => (*node, false),
             Command::NodeUpdate { node, .. } => (*node, true),
             _ => return true,
         };
@@ -193,6 +195,9 @@ impl Replica {
         }
         self.handle_reported_certificate_status(report.node, report.certificate_status);
         self.handle_reported_description(&report);
+        if let Some(command) = self.state.zone_change(report.node, &report.time_zone) {
+            self.propose_soon(command);
+        }
         if outdated {
             let Report { node, address, cpus, memory, commands_known, .. } = report;
             self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, commands_known });

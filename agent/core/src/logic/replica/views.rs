@@ -9,9 +9,9 @@ use crate::{
         instance::parameter,
         notice::Problem,
         project::Project,
-        query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View, VolumeView},
+        query::{MemberView, ProjectView, Query, RotationView, SecretView, ServiceView, StatusView, View},
         service::ServiceRecord,
-        volume::VolumeRecord,
+        volume::{VolumeRecord, VolumeView},
     },
 };
 
@@ -92,6 +92,7 @@ impl Replica {
         }
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
+        status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status
     }
@@ -175,6 +176,7 @@ impl Replica {
             record: record.clone(),
             used_by: self.state.users_of_volume(name).map(str::to_owned).collect(),
             copies: self.state.repositories_of(record.number).map(|(number, copies)| (number, copies.clone())).collect(),
+            moves: self.state.moving().filter(|moving| moving.has(name)).map(|moving| (moving.to, moving.step)),
         };
         self.state.volumes().map(view).collect()
     }

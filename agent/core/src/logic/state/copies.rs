@@ -1,11 +1,11 @@
 //! Copies of volumes: which node has them, and which of them are due.
 //!
-//! A repository belongs to one volume, by its number, and is on another node than the volume. When a copy takes the place of a lost volume,
+//! A repository belongs to one volume, by its number, and is on another node or in a bucket. When a copy takes the place of a lost volume,
 //! its repository belongs to the new one. It is deleted with the data of its volume.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
-    copies::{CopyRecord, CopySource, Repository},
+    copies::{CopyRecord, CopySource, Keeper, Repository},
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, REPOSITORIES_PER_VOLUME_MAX, REPOSITORY_MS_MAX},
     node::NodeState,
@@ -35,7 +35,7 @@ impl State {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
-    /// A copy of the volume is due. The leader lets the volume's node make it.
+    /// A copy of the volume is due, and of the volumes of linked services. The leader lets their nodes make them.
     pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') {
@@ -48,74 +48,102 @@ impl State {
             Some(node) if node == volume.node => {
                 return Outcome::refused("invalid", format!("volume {short} itself is on this node: a copy must be on another one"));
             }
-            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => node,
+            Some(node) if self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) => Keeper::Node(node),
             Some(node) => return Outcome::refused("stale", format!("node {node} is not ready")),
-            None => match self.keeper_for(&volume) {
-                Some(node) => node,
+            None => match self.keeper_for(name, &volume) {
+                Some(keeper) => keeper,
                 None => return Outcome::refused("no_place", format!("no other node is ready to get a copy of volume {short}")),
             },
         };
-        let changed_ms = self.stamp_ms;
-        let is_open = |repository: &Repository| changed_ms < repository.made_ms.saturating_add(REPOSITORY_MS_MAX);
-        let fits = |(_, repository): &(u64, &Repository)| repository.node == keeper && is_open(repository);
-        let known = self.repositories_of(volume.number).find(fits).map(|(number, _)| number);
-        let volumes = self.volumes.get_or_insert_default();
-        let number = match known {
-            Some(number) => number,
-            None if volumes.repositories.len() >= REPOSITORIES_MAX => {
-                return Outcome::refused("limit", format!("there are copies in {REPOSITORIES_MAX} places, the most a cluster keeps"));
+        if !self.has_repository_for(&volume, &keeper) {
+            return Outcome::refused("limit", format!("there are copies in {REPOSITORIES_MAX} places, the most a cluster keeps"));
+        }
+        let linked = self.copied_with(name);
+        let first = linked.first().map_or(volume.number, |(_, first)| first.number);
+        let place = linked.iter().position(|(other, _)| other == name).unwrap_or(0);
+        self.make_due(name, &volume, keeper, is_planned, (first, place as u32));
+        for (place, (other, record)) in (0..).zip(&linked).filter(|(_, (other, _))| other != name) {
+            let is_asked_for = self.repositories_of(record.number).any(|(_, copies)| copies.is_due && !copies.is_planned);
+            if let Some(keeper) = self.keeper_for(other, record).filter(|keeper| !is_asked_for && self.has_repository_for(record, keeper)) {
+                self.make_due(other, record, keeper, true, (first, place));
             }
-            None => {
-                volumes.last += 1;
-                volumes.last
-            }
-        };
-        let new = Repository {
-            volume: volume.number,
-            node: keeper,
-            newest: None,
-            is_due: false,
-            problem: String::new(),
-            changed_ms,
-            is_planned,
-            proved_ms: None,
-            made_ms: changed_ms,
-            is_over: false,
-        };
-        // The node of an earlier repository may be lost.
-        volumes.repositories.values_mut().filter(|other| other.volume == volume.number).for_each(|other| other.is_due = false);
-        let repository = volumes.repositories.entry(number).or_insert(new);
-        (repository.is_due, repository.changed_ms, repository.is_planned) = (true, changed_ms, is_planned);
-        repository.problem.clear();
+        }
         Outcome::Done
     }
 
-    /// The node that gets the next copy: the one with the newest copy, because then only changes are copied, or else the one with the fewest
-    /// repositories.
-    pub fn keeper_for(&self, volume: &VolumeRecord) -> Option<NodeId> {
-        let may = |node: NodeId| node != volume.node && self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node));
-        let known = self.repositories_of(volume.number).filter(|(_, repository)| may(repository.node));
-        if let Some((_, repository)) = known.max_by_key(|(_, repository)| repository.newest.as_ref().map(|copy| copy.at_ms)) {
-            return Some(repository.node);
+    /// The keeper's repository that takes further copies of the volume.
+    fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
+        let is_open = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(REPOSITORY_MS_MAX);
+        self.repositories_of(volume.number).find(|(_, copies)| copies.keeper == *keeper && is_open(copies)).map(|(number, _)| number)
+    }
+
+    /// Whether the keeper has a repository for the next copy, or may get one.
+    pub fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
+        self.open_repository(volume, keeper).is_some() || self.repositories().count() < REPOSITORIES_MAX
+    }
+
+    fn make_due(&mut self, name: &str, volume: &VolumeRecord, keeper: Keeper, is_planned: bool, turn: (u64, u32)) {
+        let (now, known) = (self.stamp_ms, self.open_repository(volume, &keeper));
+        let failures = self.last_tried(volume).map_or(0, |last| last.failures);
+        let volumes = self.volumes.get_or_insert_default();
+        let number = known.unwrap_or_else(|| {
+            volumes.last += 1;
+            volumes.last
+        });
+        // The node of an earlier repository may be lost or full.
+        for (_, other) in volumes.repositories.iter_mut().filter(|(other, copies)| copies.volume == volume.number && **other != number) {
+            other.is_due = false;
+            other.is_over |= other.newest.is_none();
         }
-        let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node == *node).count();
-        self.nodes.keys().copied().filter(|node| may(*node)).min_by_key(count)
+        let copies = volumes.repositories.entry(number).or_insert_with(|| Repository::new(volume.number, name, keeper, now));
+        (copies.is_due, copies.changed_ms, copies.is_planned) = (true, now, is_planned);
+        (copies.failures, copies.is_full, copies.turn) = (failures, false, turn);
+        copies.problem.clear();
+    }
+
+    /// The repositories that would survive the loss of the volume's node.
+    pub fn copies_elsewhere(&self, volume: &VolumeRecord) -> impl Iterator<Item = &Repository> {
+        self.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.node() != Some(volume.node))
+    }
+
+    /// The repository of the newest attempt to copy the volume.
+    pub fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
+        self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
+    }
+
+    /// Who gets the next copy: the project's bucket if it has one. Otherwise the same node as last time, because then only changes are
+    /// copied, or the next node if that one is full. The first copy goes to the node with the fewest repositories.
+    pub fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
+        if let Some(bucket) = self.backups_of(name).and_then(|backups| backups.bucket.clone()) {
+            return Some(Keeper::Bucket(Box::new(bucket)));
+        }
+        let nodes = || self.nodes.values().filter(|node| node.id != volume.node && self.takes_tasks(node)).map(|node| node.id);
+        let known = self.copies_elsewhere(volume).filter(|copies| nodes().any(|node| copies.node() == Some(node)));
+        let count = |node: &NodeId| self.repositories().filter(|(_, repository)| repository.node() == Some(*node)).count();
+        let node = match known.max_by_key(|copies| (copies.is_due, copies.changed_ms)) {
+            Some(last) if last.is_full => nodes().find(|node| Some(*node) > last.node()).or_else(|| nodes().next()),
+            Some(last) => last.node(),
+            None => nodes().min_by_key(count),
+        };
+        node.map(Keeper::Node)
     }
 
     pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
         let now = self.stamp_ms;
-        let Some(repository) = self.change_repository(number) else { return Outcome::Done };
+        let Some(repository) = self.change_repository(number).filter(|repository| !repository.is_over) else { return Outcome::Done };
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
-        (repository.is_due, repository.changed_ms, repository.newest) = (false, now, Some(copy));
+        // A request that came during this copy is for newer data.
+        repository.is_due &= copy.at_ms < repository.changed_ms;
+        (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
         repository.problem.clear();
         let volume = repository.volume;
         // Copies on the volume's own node, which a restored volume may have, are the least useful ones.
-        let node = self.volume_by_number(volume).map(|(_, volume)| volume.node);
-        let at_ms = |(_, copies): &(u64, &Repository)| (Some(copies.node) != node, copies.newest.as_ref().map(|copy| copy.at_ms));
-        let oldest = self.repositories_of(volume).min_by_key(at_ms).map(|(oldest, _)| oldest);
-        if self.repositories_of(volume).count() > REPOSITORIES_PER_VOLUME_MAX
+        let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
+        let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
+        let oldest = filled().min_by_key(|(_, copies)| (Some(&copies.keeper) != own.as_ref(), copies.at_ms())).map(|(oldest, _)| oldest);
+        if filled().count() > REPOSITORIES_PER_VOLUME_MAX
             && let Some(oldest) = oldest.and_then(|oldest| self.change_repository(oldest))
         {
             oldest.is_over = true;
@@ -131,7 +159,10 @@ impl State {
         let Some(copy) = source.newest.clone() else {
             return Outcome::refused("not_found", "the first copy of this volume is not ready yet".into());
         };
-        if let Some(keeper) = self.nodes.get(&source.node).filter(|keeper| !matches!(keeper.state, NodeState::Ready | NodeState::Draining))
+        if let Some(keeper) = source
+            .node()
+            .and_then(|node| self.nodes.get(&node))
+            .filter(|keeper| !matches!(keeper.state, NodeState::Ready | NodeState::Draining))
         {
             return Outcome::refused("stale", format!("the copy is on {}, which is {}", keeper.name, keeper.state.as_str()));
         }
@@ -166,7 +197,7 @@ impl State {
             Outcome::refused("taken", format!("there is another volume {} now", bounded(&name, NAME_BYTES_MAX)))
         };
         if let Outcome::Refused { why, .. } = refused {
-            return self.volume_copy_failed(source.repository, Some(number), why);
+            return self.volume_copy_failed(source.repository, Some(number), why, false);
         }
         if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
             volumes.given_up.entry(present).and_modify(|old| old.stays = true);
@@ -177,7 +208,7 @@ impl State {
     }
 
     /// `volume`: the new volume that could not be filled; its data is deleted.
-    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String) -> Outcome {
+    pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> Outcome {
         let now = self.stamp_ms;
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);
         let unfilled = volume.and_then(|volume| self.volumes.as_mut()?.given_up.get_mut(&volume)).filter(|new| new.copy.is_some());
@@ -187,7 +218,9 @@ impl State {
         });
         if let Some(repository) = self.change_repository(number) {
             (repository.problem, repository.changed_ms) = (why.clone(), now);
-            repository.is_due &= volume.is_some();
+            if volume.is_none() {
+                (repository.is_due, repository.is_full, repository.failures) = (false, is_full, repository.failures.saturating_add(1));
+            }
             let of = repository.volume;
             name = name.or_else(|| Some(self.volume_by_number(of)?.0.to_owned()));
         }
@@ -202,7 +235,7 @@ impl State {
             |node: &NodeId| !self.nodes.get(node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
         let newest = |volume: u64| {
             let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
-            copied.max_by_key(|(_, copies)| copies.newest.as_ref().map(|copy| copy.at_ms)).map(|(_, copies)| copies.node)
+            copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
         };
         let lost = self.volumes().filter(move |(_, volume)| volume.node != node && is_away(&volume.node));
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)

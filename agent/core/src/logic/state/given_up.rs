@@ -14,25 +14,31 @@ use crate::model::{
 
 impl State {
     pub(super) fn change_volume(&mut self, change: VolumeChange) -> Outcome {
-        match change {
+        let outcome = match change {
             VolumeChange::Remove { name, used } => self.volume_remove(&name, used),
             VolumeChange::Restore { number, replace, import } => self.volume_restore(number, replace, import),
-            VolumeChange::Import { name, node, import } => self.volume_import(name, node, import),
+            VolumeChange::Import { name, node, import, replace } => self.volume_import(name, node, import, replace),
             VolumeChange::Delete { number, early } => self.volume_delete(number, early),
             VolumeChange::Forget(number) => self.volume_forget(number),
             VolumeChange::Copy { name, node, is_planned } => self.volume_copy(&name, node, is_planned),
             VolumeChange::Copied { repository, copy } => self.volume_copied(repository, copy),
             VolumeChange::FromCopy { name, node, repository, import } => self.volume_from_copy(name, node, repository, import),
             VolumeChange::Filled(number) => self.volume_filled(number),
-            VolumeChange::CopyFailed { repository, volume, why } => self.volume_copy_failed(repository, volume, why),
-        }
+            VolumeChange::CopyFailed { repository, volume, why, is_full } => self.volume_copy_failed(repository, volume, why, is_full),
+            VolumeChange::Move { name, node } => self.volume_move(&name, node),
+            VolumeChange::Moved { repository, step, snapshot } => self.move_step_done(repository, step, snapshot),
+            VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),
+            VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
+        };
+        self.check_move();
+        outcome
     }
 
     pub fn given_up_volumes(&self) -> impl Iterator<Item = &GivenUpVolume> {
         self.volumes.iter().flat_map(|volumes| volumes.given_up.values())
     }
 
-    fn given_up_volume(&self, number: u64) -> Result<&GivenUpVolume, Outcome> {
+    pub(super) fn given_up_volume(&self, number: u64) -> Result<&GivenUpVolume, Outcome> {
         let volume = self.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).filter(|volume| !volume.is_over);
         volume.ok_or_else(|| Outcome::refused("not_found", format!("no given-up volume has the number {number}")))
     }
@@ -52,15 +58,19 @@ impl State {
         if let Some(record) = volumes.by_name.remove(name)
             && !name.starts_with('/')
         {
-            let volume = GivenUpVolume { name: name.to_owned(), record, since_ms, is_over: false, import: None, copy: None, stays: false };
+            let volume = GivenUpVolume::new(name.to_owned(), record, since_ms);
             volumes.given_up.insert(volume.record.number, volume);
         }
+        self.stop_users_of(name);
+        Ok(())
+    }
+
+    pub(super) fn stop_users_of(&mut self, name: &str) {
         for task in self.tasks.values_mut() {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             task.wanted &= !spec.is_some_and(|spec| spec.data().any(|data| data == name));
         }
         self.update_service_health();
-        Ok(())
     }
 
     /// Brings a given-up volume back. `replace`: do this even if another volume has its name, which is then given up.
@@ -70,14 +80,15 @@ impl State {
             Err(refused) => return refused,
         };
         let GivenUpVolume { name, record, .. } = volume;
-        if volume.import != import {
+        if volume.import != import || self.moving().is_some_and(|moving| moving.parts.iter().any(|part| part.new == number)) {
             return Outcome::refused("stale", format!("the import of volume {name} has not ended: import it again"));
         }
         match self.nodes.get(&record.node) {
             Some(node) if !self.is_leaving(node) => {}
             _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
         }
-        if self.volume(&name).is_some() {
+        let present = self.volume(&name).map(|present| present.number);
+        if present.is_some() {
             if !replace {
                 return Outcome::refused("taken", format!("there is another volume {name}, which would be given up"));
             }
@@ -87,6 +98,9 @@ impl State {
         }
         if let Some(volumes) = &mut self.volumes {
             volumes.given_up.remove(&number);
+            if let Some(old) = present.and_then(|present| volumes.given_up.get_mut(&present)) {
+                old.is_replaced = import.is_some();
+            }
             volumes.by_name.insert(name.clone(), record);
         }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
@@ -94,8 +108,8 @@ impl State {
     }
 
     /// Prepares a volume whose data will arrive at `node`.
-    fn volume_import(&mut self, name: String, node: NodeId, import: u64) -> Outcome {
-        if self.volume(&name).is_some() {
+    fn volume_import(&mut self, name: String, node: NodeId, import: u64, replace: bool) -> Outcome {
+        if self.volume(&name).is_some() && !replace {
             let name = bounded(&name, NAME_BYTES_MAX);
             return Outcome::refused("taken", format!("there is a volume {name} already; `disco volume rm` gives it up"));
         }
@@ -121,7 +135,7 @@ impl State {
         }
         volumes.last += 1;
         let record = VolumeRecord { node, made_ms: since_ms, number: volumes.last };
-        let volume = GivenUpVolume { name, record, since_ms, is_over: false, import: Some(import), copy: None, stays: false };
+        let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
         Ok(volumes.given_up.entry(volumes.last).or_insert(volume))
     }
 
@@ -158,7 +172,8 @@ impl State {
     /// Deletes the records of given-up volumes and of copies whose node was removed: their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
         let Some(volumes) = &mut self.volumes else { return };
-        volumes.repositories.retain(|_, repository| repository.node != node);
+        volumes.repositories.retain(|_, repository| repository.node() != Some(node));
+        volumes.zones.remove(&node);
         let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., |_, volume| volume.record.node == node).collect();
         // Their copies on other nodes stay: they are now all that is left of the data.
         if !gone.is_empty() {
@@ -166,5 +181,6 @@ impl State {
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);
             self.event("volume.deleted", &names, "its node was removed");
         }
+        self.check_move();
     }
 }

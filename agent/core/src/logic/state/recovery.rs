@@ -23,6 +23,7 @@ impl State {
             volumes.last += NUMBERS_JUMP;
             // The lost entries may have brought such a volume back, so its time begins again.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
+            self.recover_move();
         }
         for node in self.nodes.values_mut() {
             (node.member, node.seated) = (None, false);

@@ -6,7 +6,7 @@ use crate::model::{
     digest::Digest,
     limits::{
         DECLARATION_BYTES_MAX, EVENT_TEXT_BYTES_MAX, KEY_BYTES_MAX, KEYS_MAX, KV_BYTES_MAX, MODULE_SETS_KEPT, SCRIPT_ERROR_BYTES_MAX,
-        SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX, VALUE_BYTES_MAX, VOLUMES_MAX,
+        SCRIPT_MODULES_MAX, SCRIPT_SOURCE_BYTES_MAX, SERVICES_MAX, VALUE_BYTES_MAX,
     },
     project::Project,
     script::{Declaration, ModuleSet},
@@ -118,7 +118,7 @@ impl State {
             }
         }
         if let Some(script) = self.script_mut(project) {
-            (script.images, script.copied) = (images, declaration.copied);
+            (script.images, script.backups) = (images, declaration.backups);
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }
@@ -145,9 +145,7 @@ impl State {
         if !project.is_first() && declaration.settings != SettingsChange::default() {
             return Err("options of the cluster belong to its first project".into());
         }
-        if declaration.copied.as_ref().is_some_and(|names| names.len() > VOLUMES_MAX) {
-            return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
-        }
+        declaration.backups.iter().try_for_each(|backups| backups.check())?;
         for (name, spec) in &declaration.services {
             services::check_service(project, name, spec)?;
         }

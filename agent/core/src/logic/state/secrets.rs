@@ -86,7 +86,9 @@ impl State {
             let asks_visitors = key.project.owns(&service.name) && asks(service.spec());
             asks_visitors || specs.chain([service.spec()]).any(|spec| names(&service.name, spec, key))
         };
-        self.services.values().filter(|s| runs(s)).map(|s| key.project.short_name(&s.name).into_owned()).collect()
+        let bucket = self.script_of(&key.project).and_then(|script| script.backups.as_ref()?.bucket.as_ref());
+        let backups = bucket.filter(|bucket| bucket.key == key.name).map(|_| "cluster.backups()".to_owned());
+        self.services.values().filter(|s| runs(s)).map(|s| key.project.short_name(&s.name).into_owned()).chain(backups).collect()
     }
 
     /// Why tasks with this spec cannot start, if a secret that it names is not set.

@@ -6,7 +6,7 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
-    copies::Repository,
+    copies::{Move, Repository},
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
     service::{ServiceRecord, ServiceSpec},
@@ -31,6 +31,13 @@ pub struct Volumes {
     #[n(3)]
     #[cbor(default)]
     pub repositories: BTreeMap<u64, Repository>,
+    /// The rules of the time zones of nodes with volumes, except for UTC.
+    #[n(4)]
+    #[cbor(default)]
+    pub zones: BTreeMap<NodeId, String>,
+    /// One move at a time: a second one could delay the first while its services are stopped.
+    #[n(5)]
+    pub moving: Option<Box<Move>>,
 }
 
 impl State {
@@ -98,6 +105,9 @@ impl State {
     pub(super) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), Outcome> {
         if let Some(name) = spec.data().find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
             return Err(Outcome::refused("stale", format!("volume {name} is on another node")));
+        }
+        if let Some(why) = self.waits_for_move(spec) {
+            return Err(Outcome::refused("stale", why));
         }
         let new: BTreeSet<&str> = spec.data().filter(|name| self.volume(name).is_none()).collect();
         if new.is_empty() {

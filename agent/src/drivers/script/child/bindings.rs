@@ -137,7 +137,7 @@ fn bridge(context: &Context) -> Rc<Bridge> {
 /// Creates the object `native` for `prelude.js`.
 pub fn native(context: &mut Context) -> JsResult<JsObject> {
     let native = JsObject::with_object_proto(context.intrinsics());
-    let functions: [(&str, Native); 13] = [
+    let functions: [(&str, Native); 14] = [
         ("host", host),
         ("fetch", fetch_url),
         ("run", run_program),
@@ -149,6 +149,7 @@ pub fn native(context: &mut Context) -> JsResult<JsObject> {
         ("mode", mode),
         ("check_service", check_service),
         ("check_key", check_key),
+        ("check_backups", check_backups),
         ("display", display),
         ("duration_ms", duration),
     ];
@@ -278,6 +279,12 @@ fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResu
     let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
     let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
     Ok(JsString::from(format!("{spec:?}").as_str()).into())
+}
+
+/// `check_backups(JSON)`: throws if the options of `cluster.volume()` or `cluster.backups()` are wrong.
+fn check_backups(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
+    spec::backups::read(&json(args, 0, context)?).map_err(|why| JsNativeError::typ().with_message(why))?;
+    Ok(JsValue::undefined())
 }
 
 /// `check_key(key)`, `check_key(key, value)`: throws if the key or the value is not allowed.

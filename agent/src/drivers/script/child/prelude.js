@@ -79,7 +79,7 @@
   }
 
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
-  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), registrations: [], bodies: [] };
+  const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [] };
 
   /** Links the services of different stacks that are in one network. Within a stack, `disco` has linked them. */
   function join_stacks() {
@@ -265,6 +265,7 @@
     "node.joined", "node.lost", "node.back", "node.left", "node.leaving", "node.draining", "node.preferred",
     "instance.started", "instance.stopped", "instance.ending", "instance.terminated", "instance.failed",
     "service.updated", "service.degraded", "service.healthy",
+    "volume.created", "volume.removed", "volume.restored", "volume.deleted", "volume.moved", "volume.not_moved", "volume.not_copied", "volume.not_restored",
     "task.started", "task.exited",
     "cluster.scaled", "cluster.below_min", "cluster.recovered", "cluster.at_min", "cluster.destroyed",
     "script.reloaded", "script.failed",
@@ -436,8 +437,17 @@
     volume(name, options) {
       not_in_client("cluster.volume()");
       if (native.mode() === "live") throw new Error("cluster.volume() works in configure(), not later");
-      const o = known("cluster.volume()", options, ["backup"]);
-      recorded.volumes.set(text("the volume's name", name), oneOf("`backup`", o.backup, [true, false]));
+      text("the volume's name", name);
+      const json = JSON.stringify(options ?? null);
+      native.check_backups(JSON.stringify({ volumes: { [name]: JSON.parse(json) } }));
+      recorded.volumes.set(name, JSON.parse(json));
+    }
+    backups(options) {
+      not_in_client("cluster.backups()");
+      if (native.mode() === "live") throw new Error("cluster.backups() works in configure(), not later");
+      const json = JSON.stringify({ backups: options ?? null });
+      native.check_backups(json);
+      recorded.backups = JSON.parse(json).backups;
     }
     on(event, body) {
       oneOf("the event of cluster.on()", event, events);
@@ -617,7 +627,8 @@
       return JSON.stringify({
         services: Object.fromEntries([...recorded.services].map(([name, { spec }]) => [name, spec])),
         keys: Object.fromEntries(recorded.keys),
-        copied: [...recorded.volumes].filter(([, backup]) => backup).map(([name]) => name),
+        volumes: Object.fromEntries(recorded.volumes),
+        backups: recorded.backups,
         registrations: recorded.registrations,
       });
     },

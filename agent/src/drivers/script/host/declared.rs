@@ -1,7 +1,6 @@
 //! Reads what `configure()` declared. The host checks all of it again: the executor is our code, but a script ran in it.
 
 use serde_json::Value;
-use std::collections::BTreeSet;
 
 use crate::{
     drivers::script::spec,
@@ -10,7 +9,6 @@ use crate::{
         dns::DnsProvider,
         limits::REGISTRATIONS_MAX,
         script::{Declaration, Registration, RegistrationKind},
-        service::is_name,
         settings::{BelowMin, SettingsChange},
     },
 };
@@ -37,12 +35,7 @@ impl Declared {
             let value = value.as_str().ok_or_else(|| format!("the value of key `{key}` is not a string"))?;
             declaration.keys.insert(key.clone(), value.to_owned());
         }
-        let copied = value["copied"].as_array().into_iter().flatten().filter_map(Value::as_str);
-        let copied: BTreeSet<String> = copied.map(str::to_owned).collect();
-        if let Some(name) = copied.iter().find(|name| !is_name(name)) {
-            return Err(format!("`{name}` is no name of a volume"));
-        }
-        declaration.copied = (!copied.is_empty()).then_some(copied);
+        declaration.backups = spec::backups::read(value)?;
         let registrations = value["registrations"].as_array().map_or(&[][..], Vec::as_slice);
         if registrations.len() > REGISTRATIONS_MAX {
             return Err(format!("a script may register at most {REGISTRATIONS_MAX} functions"));

@@ -5,6 +5,7 @@
 //! spec again. Each part of a spec has its own file.
 
 mod after;
+pub mod backups;
 mod container;
 mod fields;
 mod health;

@@ -1,22 +1,28 @@
 //! Copies the volume of a running service to another node, loses the volume's node, and goes on with the copy. Only root can run containers.
 
+mod bucket;
+#[path = "../common/mod.rs"]
 mod common;
-#[path = "live_services/tasks.rs"]
+mod killed;
+mod options;
+#[path = "../live_services/tasks.rs"]
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;
 
 use common::{Project, image::archive, kill_together, text, wait_until};
 use serde_json::Value;
-use std::{fs, time::Duration};
+use std::{fs, path::PathBuf, time::Duration};
 
 const SOON: Duration = Duration::from_secs(40);
 
 /// `db` writes each number to one file and then to the other. So at every moment, the files have the same number of lines, or the first one
-/// has one more.
+/// has one more. Each line names its task, so a later task cannot write a lost line again.
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
-  const write = "n=$(/busybox wc -l </data/a || echo 0); while :; do n=$((n+1)); echo $n >>/data/a; echo $n >>/data/b; /busybox usleep 2000; done";
+  const write = "/busybox cp /data/a /data/b; n=$(/busybox wc -l </data/a || echo 0); " +
+    "while :; do n=$((n+1)); l=$(printf '%15s %15s' $n $DISCO_TASK); echo \"$l\" >>/data/a; echo \"$l\" >>/data/b; /busybox usleep 2000; done";
+  // options
   cluster.service("db", { image: "app", stop: { signal: "SIGKILL" }, volumes: ["data:/data"], command: ["/busybox", "sh", "-c", write] });
 }
 "#;
@@ -35,17 +41,44 @@ fn volumes(project: &Project) -> Vec<Value> {
     serde_json::from_str(&listed).expect("the output is JSON")
 }
 
-#[test]
-fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
+/// The folder of a volume on its node.
+fn folder_of(project: &Project, name: &str) -> PathBuf {
+    let volume: Value = serde_json::from_str(&project.ok(&["volume", "inspect", name, "--json"])).expect("the output is JSON");
+    volume["path"].as_str().expect("a path").into()
+}
+
+/// Bytes that cannot be compressed.
+fn noise(kib: usize) -> Vec<u8> {
+    (0..kib).flat_map(|_| agent::drivers::pki::random_bytes::<1024>()).collect()
+}
+
+/// Adds these lines to `configure()`.
+fn declare(project: &Project, options: &str) {
+    project.write("cluster.js", &SCRIPT.replace("// options", options));
+    project.ok(&["apply", "--yes"]);
+}
+
+/// Runs a command that must fail with these words.
+fn fails(project: &Project, args: &[&str], words: &str) {
+    let output = project.disco(args);
+    assert!(!output.status.success() && text(&output.stderr).contains(words), "{args:?}: {}", text(&output.stderr));
+}
+
+/// Three nodes, and `db` writes to its volume.
+fn writing() -> Project {
     let project = Project::new();
     let folder = tempfile::tempdir().expect("a temporary folder");
     project.write("cluster.js", &SCRIPT.replace("cluster.service", "if (false) cluster.service"));
     project.ok(&["bootstrap", "--yes"]);
     project.ok(&["image", "push", "app", &archive(folder.path(), "page").display().to_string()]);
-    project.write("cluster.js", SCRIPT);
-    project.ok(&["apply", "--yes"]);
+    declare(&project, "");
     wait_until(SOON, "the service to write", || written(&project).is_some_and(|(lines, _)| lines > 100), || project.tell());
+    project
+}
 
+#[test]
+fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
+    let project = writing();
     let at_first = written(&project).expect("it runs").1;
     project.ok(&["volume", "backup", "data"]);
     project.ok(&["volume", "backup", "data"]);
@@ -55,9 +88,8 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
 
     // Another volume from the copy shows that all files are of one moment.
     project.ok(&["volume", "restore", "data", "--as", "old"]);
-    let old: Value = serde_json::from_str(&project.ok(&["volume", "inspect", "old", "--json"])).expect("the output is JSON");
-    let path = old["path"].as_str().expect("a path");
-    let lines = |name: &str| fs::read_to_string(format!("{path}/{name}")).expect("the copy has the file").lines().count();
+    let path = folder_of(&project, "old");
+    let lines = |name: &str| fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count();
     let (first, second) = (lines("a"), lines("b"));
     assert!(first >= at_first && first - second <= 1, "{first} and {second} lines, {at_first} before the copy");
 

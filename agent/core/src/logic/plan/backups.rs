@@ -1,0 +1,134 @@
+//! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack one.
+
+use super::{Decision, PlanInput};
+use crate::{
+    logic::state::{HOUR_MS, bounded, rough},
+    model::{
+        codec::fingerprint,
+        command::Command,
+        copies::{Keeper, Repository},
+        limits::EVENT_TEXT_BYTES_MAX,
+        node::NodeRecord,
+        notice::Problem,
+        schedule::Zone,
+        secret::SecretName,
+        volume::{VolumeChange, VolumeRecord},
+    },
+};
+
+const MINUTE_MS: i64 = 60_000;
+/// The periods of all volumes count from 03:00 in the time zone of their nodes.
+const NIGHT_MS: i64 = 180 * MINUTE_MS;
+/// A failed copy is tried again after this time.
+const AGAIN_MS: u64 = HOUR_MS;
+/// After this many failures, each period has only one attempt: an attempt may pause the services, and the night is over.
+const FAILURES_MAX: u32 = 3;
+/// The status has at most this many notes about failed copies.
+const NOTES_MAX: usize = 8;
+
+/// Asks for at most one copy, because the state adds the volumes of linked services to it.
+pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    if input.state.allows(7) && !input.state.destroying {
+        let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
+        decisions.extend(due.find_map(|(name, volume, _)| request(input, name, volume)).map(Decision::Propose));
+    }
+}
+
+/// The request for a copy, if the state would accept it. Only the leader knows which nodes it cannot call, so it names another node if the
+/// state would choose such a one.
+fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
+    let state = input.state;
+    let keeper = state.keeper_for(name, volume)?;
+    let fits = |node: &&NodeRecord| node.id != volume.node && state.takes_tasks(node) && input.can_take_part(node);
+    let node = match keeper {
+        Keeper::Node(usual) => {
+            let from_usual = state.nodes.range(usual..).chain(&state.nodes).map(|(_, node)| node);
+            from_usual.filter(fits).map(|node| node.id).next().filter(|node| *node != usual)
+        }
+        Keeper::Bucket(_) => None,
+    };
+    let copy = Command::Volume(VolumeChange::Copy { name: name.to_owned(), node, is_planned: true });
+    state.has_repository_for(volume, &node.map_or(keeper, Keeper::Node)).then_some(copy)
+}
+
+/// The volumes that should be copied and whose nodes are alive, each with the time between two copies.
+fn wanted<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
+    let volumes = input.state.volumes().filter(|(name, volume)| !name.starts_with('/') && input.has_alive(volume.node));
+    volumes.filter_map(|(name, volume)| Some((name, volume, input.state.backup_of(name).every_ms?)))
+}
+
+fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> bool {
+    let (state, now) = (input.state, input.stamp_ms());
+    // Each volume begins at a moment of its own.
+    let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
+    let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
+    // A volume that was restored from a copy has data that is worth copying at once.
+    let is_new = volume.made_ms >= begin && state.repositories_of(volume.number).all(|(_, copies)| copies.newest.is_none());
+    let is_coming = |copies: &Repository| copies.is_due && copies.node().is_none_or(|node| input.has_alive(node));
+    let is_done = state.copies_elsewhere(volume).any(|copies| is_coming(copies) || copies.at_ms() >= Some(begin));
+    let failed = state.last_tried(volume).filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
+    let rests = failed.is_some_and(|last| last.failures >= FAILURES_MAX || now < last.changed_ms.saturating_add(AGAIN_MS));
+    !is_new && !is_done && !rests
+}
+
+/// When the period that contains `at_ms` began. Never later than `at_ms`.
+fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
+    let ahead = |at: i64| zone.minutes_ahead(at / MINUTE_MS) * MINUTE_MS;
+    let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
+    let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);
+    // Summer time may have ended since then. The copy of that period must still count.
+    begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
+}
+
+/// What is wrong if the volume's next copy is late by half a period, but by at least an hour and at most 12 hours.
+fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
+    let newest = input.state.copies_elsewhere(volume).filter_map(Repository::at_ms).max();
+    // Not `waited_ms`: a restart of the leader must not hide the problem.
+    let age = input.stamp_ms().saturating_sub(newest.unwrap_or(volume.made_ms));
+    (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS))).then(|| match newest {
+        Some(_) => format!("the newest copy of volume {name} is {} old", rough(age)),
+        None => format!("volume {name} has no copy"),
+    })
+}
+
+fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a str> {
+    input.state.last_tried(volume).filter(|last| last.failures > 0).map(|last| last.problem.as_str()).filter(|why| !why.is_empty())
+}
+
+/// Whether the cluster has any other place for the volume's data, even one that takes no copies now.
+fn has_second_disk(input: &PlanInput, name: &str) -> bool {
+    input.state.nodes.len() > 1 || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
+}
+
+/// Volumes whose newest copy is too old, and buckets without a key.
+pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
+    let state = input.state;
+    for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name)) {
+        let Some(text) = overdue(input, name, volume, every_ms) else { continue };
+        let why = if state.keeper_for(name, volume).is_some() { last_failure(input, volume) } else { Some("no other node is ready") };
+        problems.push(Problem::new(format!("copies of {name}"), why.map(|why| format!("{text}: {why}")).unwrap_or(text)));
+    }
+    for project in state.projects() {
+        let Some(bucket) = state.script_of(project).and_then(|script| script.backups.as_ref()?.bucket.as_ref()) else { continue };
+        let key = SecretName::new(project.clone(), &bucket.key);
+        if !state.secrets.as_ref().is_some_and(|secrets| secrets.contains_key(&key)) {
+            let about = format!("copies to s3://{}", bucket.path);
+            problems.push(Problem::new(&about, format!("{about} need a key: {}", key.missing())));
+        }
+    }
+}
+
+/// Volumes without a second disk, and failed copies that are no problem yet. A large first copy that waits for a person is among these.
+pub fn notes(input: &PlanInput) -> Vec<String> {
+    let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
+    let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());
+    let failed = recent.filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
+    let mut notes: Vec<String> = failed.take(NOTES_MAX).collect();
+    if !alone.is_empty() {
+        let names = bounded(&alone.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", "), EVENT_TEXT_BYTES_MAX);
+        notes.push(format!(
+            "there is no second disk for copies of volumes ({names}): add a node, or name a bucket with `cluster.backups()`"
+        ));
+    }
+    notes
+}

@@ -1,0 +1,56 @@
+//! Decides when the next step of a move may begin, and ends a move that cannot succeed. See `state/moves.rs`.
+
+use super::{Decision, PlanInput, placement::FreeCapacity};
+use crate::{
+    logic::state::State,
+    model::{
+        command::Command,
+        copies::{Move, MoveStep},
+        ids::NodeId,
+        service::ServiceSpec,
+        task::TaskRecord,
+        volume::VolumeChange,
+    },
+};
+
+/// How long a move waits for a lost node. Its services may be stopped meanwhile.
+const WAITS_MS: u64 = 30_000;
+
+pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let Some(moving) = input.state.moving() else { return };
+    let is_gone =
+        |node: &NodeId| input.state.nodes.get(node).is_none_or(|node| !input.is_alive(node) && input.in_state_ms(node) >= WAITS_MS);
+    let gone = nodes(moving).into_iter().find(is_gone).map(|node| format!("the move needs {}", input.state.why_not_there(node)));
+    if let (Some(why), Some(part)) = (gone.or_else(|| lacks_room(input, moving)), moving.next_part()) {
+        decisions.push(Decision::Propose(Command::Volume(VolumeChange::MoveFailed { repository: part.repository, why, is_final: true })));
+    }
+}
+
+/// The nodes that the present step needs.
+pub(super) fn nodes(moving: &Move) -> [NodeId; 2] {
+    [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
+}
+
+/// Whether the present step may begin: the last copy waits until no task can write any more.
+pub(super) fn is_ready(state: &State, moving: &Move) -> bool {
+    // The state does not know which volumes the task of a removed service has.
+    let may_write = |task: &TaskRecord| {
+        let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        task.node == moving.from && !task.seen.state.ended() && spec.is_none_or(|spec| uses(spec, moving))
+    };
+    moving.step != MoveStep::Last || !state.tasks.values().any(may_write)
+}
+
+fn uses(spec: &ServiceSpec, moving: &Move) -> bool {
+    spec.data().any(|name| moving.has(name))
+}
+
+/// Why a service could not run on the new node.
+fn lacks_room(input: &PlanInput, moving: &Move) -> Option<String> {
+    let to = input.state.nodes.get(&moving.to).filter(|node| input.is_alive(node))?;
+    let mut room = FreeCapacity::new(input.state).after_ends();
+    input.state.services.values().filter(|service| uses(service.spec(), moving)).find_map(|service| {
+        let why = room.reserve(&service.name, service.version, service.spec(), to.id).err()?;
+        Some(format!("service {} cannot run on {}: {why}", service.name, to.name))
+    })
+}

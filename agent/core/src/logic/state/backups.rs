@@ -1,0 +1,105 @@
+//! What decides when a volume is copied: the options in cluster.js, the time zone of its node, and the links of its services.
+//!
+//! A database often lists files that another service stores. If the database is copied first, the copy of the files has all that it lists,
+//! except for files that were deleted in between.
+
+use super::{State, apply::Outcome};
+use crate::model::{
+    backup::{Backup, Backups, NIGHTLY},
+    command::Command,
+    ids::NodeId,
+    limits::ZONE_BYTES_MAX,
+    project::Project,
+    schedule::Zone,
+    service::ServiceSpec,
+    volume::{VolumeChange, VolumeRecord},
+};
+use std::collections::BTreeSet;
+
+/// Parts of the names of images. All services of a Compose file link to each other, so their links do not show which one is the database.
+const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
+
+impl State {
+    /// The options of the volume's project.
+    pub fn backups_of(&self, volume: &str) -> Option<&Backups> {
+        self.script_of(&Project::of(volume))?.backups.as_deref()
+    }
+
+    pub fn backup_of(&self, volume: &str) -> &Backup {
+        self.backups_of(volume).map_or(&NIGHTLY, |backups| backups.of(volume))
+    }
+
+    /// This volume and those that are copied in one go with it, in their order. These are the project's volumes whose services are
+    /// connected by links in any direction, unless they are copied less often.
+    pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
+        let project = Project::of(name);
+        let own = || self.services.values().filter(|service| project.owns(&service.name));
+        let links: Vec<(&str, &str)> = own().flat_map(|service| linked(service.spec()).map(|to| (service.name.as_str(), to))).collect();
+        let services = reachable(self.users_of_volume(name), |one| {
+            links.iter().filter(|(from, to)| *from == one || *to == one).flat_map(|(from, to)| [*from, *to]).collect()
+        });
+        let mut services: Vec<_> = own().filter(|service| services.contains(service.name.as_str())).collect();
+        services.sort_by_cached_key(|service| self.rank_of(&service.name));
+        let every_ms = self.backup_of(name).every_ms;
+        let is_as_often = |other: &str| self.backup_of(other).every_ms.is_some_and(|other| Some(other) <= every_ms);
+        let mut seen = BTreeSet::new();
+        let names = services.iter().flat_map(|service| service.spec().data()).chain([name]);
+        let names = names.filter(|other| !other.starts_with('/') && (*other == name || is_as_often(other)) && seen.insert(*other));
+        names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
+    }
+
+    /// Sorts databases first, and each service before those that call it or wait for it.
+    pub fn rank_of(&self, service: &str) -> (bool, usize, usize) {
+        let spec = |name: &str| self.services.get(name).map(|service| service.spec());
+        let image = spec(service).and_then(|spec| spec.container.as_ref()).map_or("", |container| container.image.name.as_str());
+        let image = image.rsplit('/').next().and_then(|last| last.split(':').next()).unwrap_or_default();
+        let called = reachable([service], |one| spec(one).into_iter().flat_map(linked).collect());
+        let awaited = reachable([service], |one| {
+            spec(one).into_iter().flat_map(|spec| spec.after.iter().flatten()).map(|(name, _)| name.as_str()).collect()
+        });
+        (!DATABASES.iter().any(|database| image.contains(database)), called.len(), awaited.len())
+    }
+
+    fn zone_rule(&self, node: NodeId) -> Option<&str> {
+        self.volumes.as_ref()?.zones.get(&node).map(String::as_str)
+    }
+
+    pub fn zone_of(&self, node: NodeId) -> Zone {
+        self.zone_rule(node).and_then(|rule| Zone::parse(rule).ok()).unwrap_or(Zone::UTC)
+    }
+
+    /// The command that records the time zone that a node reports, if the state needs it and lacks it.
+    pub fn zone_change(&self, node: NodeId, rule: &str) -> Option<Command> {
+        let is_news = self.zone_rule(node).unwrap_or_default() != rule && self.volumes_on(node).next().is_some() && is_rule(rule);
+        (is_news && self.nodes.contains_key(&node)).then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
+    }
+
+    pub(super) fn zone_set(&mut self, node: NodeId, rule: String) -> Outcome {
+        if !self.nodes.contains_key(&node) || !is_rule(&rule) {
+            return Outcome::refused("invalid", format!("node {node} cannot have this time zone"));
+        }
+        let zones = &mut self.volumes.get_or_insert_default().zones;
+        zones.insert(node, rule);
+        zones.retain(|_, rule| !rule.is_empty());
+        Outcome::Done
+    }
+}
+
+fn is_rule(rule: &str) -> bool {
+    rule.is_empty() || (rule.len() <= ZONE_BYTES_MAX && Zone::parse(rule).is_ok())
+}
+
+fn linked(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
+    spec.links.iter().flat_map(|links| links.values()).map(String::as_str)
+}
+
+/// The names in `first`, and all names to which `next` leads from them in any number of steps.
+pub(super) fn reachable<'a>(first: impl IntoIterator<Item = &'a str>, next: impl Fn(&'a str) -> Vec<&'a str>) -> BTreeSet<&'a str> {
+    let (mut found, mut open) = (BTreeSet::new(), Vec::from_iter(first));
+    while let Some(name) = open.pop() {
+        if found.insert(name) {
+            open.extend(next(name));
+        }
+    }
+    found
+}

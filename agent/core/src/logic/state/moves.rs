@@ -1,0 +1,164 @@
+//! Moves volumes to another node without losing a write.
+//!
+//! The steps are those of [`MoveStep`]. From the last copy on, the state places no task that uses the volumes. One log entry then gives
+//! their names to the new volumes. Until this entry the old volumes are untouched, so a move that fails only has to be forgotten.
+
+use super::{State, apply::Outcome, backups::reachable, events::bounded};
+use crate::model::{
+    copies::{Keeper, Move, MovePart, MoveStep, Repository},
+    ids::NodeId,
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, VOLUMES_MAX},
+    service::ServiceSpec,
+    volume::{GivenUpVolume, VolumeRecord},
+};
+
+/// A move ends when one step has failed this often. The waits in between are long enough for a node to restart.
+const FAILURES_MAX: u32 = 6;
+
+impl State {
+    pub fn moving(&self) -> Option<&Move> {
+        self.volumes.as_ref()?.moving.as_deref()
+    }
+
+    /// Why no task with this spec may start now, if one of its volumes moves.
+    pub fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
+        let moving = self.moving().filter(|moving| moving.step != MoveStep::Early)?;
+        spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"))
+    }
+
+    /// This volume and all others on its node that services use together with it, in the order of their names.
+    fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
+        let specs = || self.services.values().map(|service| service.spec());
+        let names =
+            reachable([name], |one| specs().filter(|spec| spec.data().any(|used| used == one)).flat_map(ServiceSpec::data).collect());
+        self.volumes().filter(|(name, volume)| names.contains(name) && volume.node == node).collect()
+    }
+
+    pub(super) fn volume_move(&mut self, name: &str, to: NodeId) -> Outcome {
+        let Some(from) = self.volume(name).map(|volume| volume.node) else {
+            return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));
+        };
+        match self.moving() {
+            Some(moving) if moving.has(name) && to == moving.to => return Outcome::Done,
+            Some(moving) if moving.has(name) && to == from => return self.end_move("the move was cancelled"),
+            _ if to == from => return Outcome::Done,
+            Some(_) => return Outcome::refused("taken", "another move has not ended yet; `disco volume ls` shows it".into()),
+            None => {}
+        }
+        if !self.nodes.get(&to).is_some_and(|node| self.takes_tasks(node)) {
+            return Outcome::refused("stale", format!("it cannot move to {}", self.why_not_there(to)));
+        }
+        let all: Vec<(String, VolumeRecord)> =
+            self.used_with(name, from).into_iter().map(|(name, old)| (name.into(), old.clone())).collect();
+        if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
+            return Outcome::refused("invalid", format!("its services write to {folder}, a folder of the node, which cannot move"));
+        }
+        let now = self.stamp_ms;
+        let volumes = self.volumes.get_or_insert_default();
+        if volumes.given_up.len() + all.len() > VOLUMES_MAX || volumes.repositories.len() + all.len() > REPOSITORIES_MAX {
+            return Outcome::refused(
+                "limit",
+                "there are too many given-up volumes or copies: `disco volume rm NAME.NUMBER` deletes one".into(),
+            );
+        }
+        let mut parts = Vec::new();
+        for (name, old) in all {
+            let (new, repository) = (volumes.last + 1, volumes.last + 2);
+            volumes.last = repository;
+            let arriving = GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, ..old }, now);
+            volumes.given_up.insert(new, GivenUpVolume { import: Some(new), ..arriving });
+            volumes.repositories.insert(repository, Repository::new(new, &name, Keeper::Node(to), now));
+            parts.push(MovePart { name, old: old.number, new, repository, snapshot: String::new() });
+        }
+        volumes.moving = Some(Box::new(Move { from, to, step: MoveStep::Early, parts, done: 0, failures: 0 }));
+        Outcome::Done
+    }
+
+    /// The move, if the part with this repository is its next one.
+    fn move_at(&mut self, repository: u64) -> Option<&mut Move> {
+        let moving = self.volumes.as_mut()?.moving.as_deref_mut();
+        moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
+    }
+
+    pub(super) fn move_step_done(&mut self, repository: u64, step: MoveStep, snapshot: String) -> Outcome {
+        self.check_move();
+        // A late result of the early copy must not count as the last copy.
+        let Some(moving) = self.move_at(repository).filter(|moving| moving.step == step) else { return Outcome::Done };
+        moving.parts[moving.done as usize].snapshot = snapshot;
+        (moving.done, moving.failures) = (moving.done + 1, 0);
+        match step {
+            _ if moving.next_part().is_some() => {}
+            MoveStep::Early => {
+                (moving.step, moving.done) = (MoveStep::Last, 0);
+                moving.parts.clone().iter().for_each(|part| self.stop_users_of(&part.name));
+            }
+            MoveStep::Last => (moving.step, moving.done) = (MoveStep::Fill, 0),
+            MoveStep::Fill => self.complete_move(),
+        }
+        Outcome::Done
+    }
+
+    fn complete_move(&mut self) {
+        let Some(moving) = self.take_move() else { return };
+        let to = self.nodes.get(&moving.to).map(|node| format!("to {}", node.name)).unwrap_or_default();
+        for MovePart { name, old, new, .. } in moving.parts {
+            let volumes = self.volumes.get_or_insert_default();
+            let arrived = volumes.given_up.remove(&new).expect("`check_move` has found the new volume");
+            let left = volumes.by_name.insert(name.clone(), arrived.record).expect("`check_move` has found the old volume");
+            volumes.given_up.insert(old, GivenUpVolume { is_replaced: true, ..GivenUpVolume::new(name.clone(), left, self.stamp_ms) });
+            for copies in volumes.repositories.values_mut().filter(|copies| copies.volume == old) {
+                copies.volume = new;
+                copies.is_due &= copies.node() != Some(moving.to);
+            }
+            self.event("volume.moved", &name, &to);
+        }
+    }
+
+    pub(super) fn move_failed(&mut self, repository: u64, why: &str, is_final: bool) -> Outcome {
+        let Some(moving) = self.move_at(repository) else { return Outcome::Done };
+        moving.failures += 1;
+        if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { Outcome::Done }
+    }
+
+    /// Ends the move if its volumes or its new node have changed.
+    pub(super) fn check_move(&mut self) {
+        let Some(moving) = self.moving() else { return };
+        let present = moving.parts.first().map(|first| self.used_with(&first.name, moving.from)).unwrap_or_default();
+        let why = if !present.iter().map(|(_, volume)| volume.number).eq(moving.parts.iter().map(|part| part.old)) {
+            "the volumes of its services have changed meanwhile"
+        } else if self.nodes.get(&moving.to).is_none_or(|node| self.is_leaving(node)) {
+            "the new node leaves the cluster"
+        } else if moving.parts.iter().any(|part| self.given_up_volume(part.new).is_err()) {
+            "the data on the new node was deleted, by a person or because the move took a day"
+        } else {
+            return;
+        };
+        self.end_move(why);
+    }
+
+    /// The volumes stay where they are, and their services may run again.
+    fn end_move(&mut self, why: &str) -> Outcome {
+        for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
+            self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| new.is_over = true);
+            self.event("volume.not_moved", &part.name, &bounded(why, EVENT_TEXT_BYTES_MAX));
+        }
+        Outcome::Done
+    }
+
+    /// Entries that were lost with a majority may have completed the move or ended it. So each node may have the newest data, and both
+    /// keep theirs.
+    pub(super) fn recover_move(&mut self) {
+        for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
+            self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));
+            let why = format!("the cluster was recovered; {}.{} may have newer data", part.name, part.new);
+            self.event("volume.not_moved", &part.name, &why);
+        }
+    }
+
+    /// Removes the record of the move, and lets the new node delete its repositories.
+    fn take_move(&mut self) -> Option<Box<Move>> {
+        let moving = self.volumes.as_mut()?.moving.take()?;
+        moving.parts.iter().for_each(|part| self.end_copies_of(part.new));
+        Some(moving)
+    }
+}

@@ -1,0 +1,129 @@
+//! What cluster.js says about the copies of a project's volumes. Without it, each volume is copied to another node every night.
+
+use super::{
+    limits::{COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, VOLUMES_MAX},
+    secret::is_secret_name,
+    units::{duration, size},
+};
+use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
+use core::fmt;
+use minicbor::{Decode, Encode};
+
+const DAY_MS: u64 = 24 * 3_600_000;
+/// Each repository in a bucket has the bucket's description, so its texts must be short.
+const BUCKET_TEXT_BYTES_MAX: usize = 128;
+
+/// The options of `cluster.backups()` and `cluster.volume()`.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Backups {
+    /// By the names of the volumes.
+    #[n(0)]
+    pub volumes: BTreeMap<String, Backup>,
+    /// Where the copies go; `None`: to another node.
+    #[n(1)]
+    pub bucket: Option<Bucket>,
+    /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
+    #[n(2)]
+    pub rate: Option<u64>,
+}
+
+/// How one volume is copied.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Backup {
+    /// `None`: only when a person asks.
+    #[n(0)]
+    pub every_ms: Option<u64>,
+    /// A command that runs in the volume's service before each copy; empty: none.
+    #[n(1)]
+    pub before: Vec<String>,
+    /// How long a copy may pause the services; 0: it does not pause them.
+    #[n(2)]
+    pub pause_ms: u64,
+    /// Patterns of files that copies leave out.
+    #[n(3)]
+    pub skip: Vec<String>,
+}
+
+/// For volumes that cluster.js does not name.
+pub static NIGHTLY: Backup = Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new() };
+
+/// A folder in S3, or in a storage with the same API.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Bucket {
+    /// `BUCKET` or `BUCKET/FOLDER`.
+    #[n(0)]
+    pub path: String,
+    /// Like `https://s3.example.com`.
+    #[n(1)]
+    pub endpoint: String,
+    #[n(2)]
+    pub region: String,
+    /// The name of the project's secret whose value is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+    #[n(3)]
+    pub key: String,
+}
+
+impl Backups {
+    pub fn of(&self, volume: &str) -> &Backup {
+        self.volumes.get(volume).unwrap_or(&NIGHTLY)
+    }
+
+    /// # Errors
+    /// A sentence that names the option whose value is not allowed.
+    pub fn check(&self) -> Result<(), String> {
+        if self.volumes.len() > VOLUMES_MAX {
+            return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
+        }
+        if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
+            return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));
+        }
+        for backup in self.volumes.values() {
+            if backup.every_ms.is_some_and(|every| every < COPY_EVERY_MS_MIN) {
+                return Err(format!("`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)));
+            }
+            if backup.pause_ms > COPY_PAUSE_MS_MAX {
+                return Err(format!("`backup.pause` must be at most {}", duration(COPY_PAUSE_MS_MAX)));
+            }
+        }
+        self.bucket.as_ref().map_or(Ok(()), Bucket::check)
+    }
+}
+
+impl Bucket {
+    /// The allowed texts need no encoding in an address.
+    fn check(&self) -> Result<(), String> {
+        let is_plain = |text: &str, signs: &str| {
+            (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))
+        };
+        if !is_plain(&self.path, "-_./") || self.path.split('/').any(|part| ["", ".", ".."].contains(&part)) {
+            return Err(format!("`to` must be like \"s3://bucket/folder\", with at most {BUCKET_TEXT_BYTES_MAX} letters, digits and -_./"));
+        }
+        if !is_plain(&self.region, "-_") {
+            return Err("`region` must be like \"eu-central-1\"".into());
+        }
+        let host = self.endpoint.strip_prefix("https://").or_else(|| self.endpoint.strip_prefix("http://"));
+        if !host.is_some_and(|host| is_plain(host, "-_.:[]")) {
+            return Err("`endpoint` must be like \"https://s3.example.com\", without a path".into());
+        }
+        if is_secret_name(&self.key) { Ok(()) } else { Err("`key` must be a secret, like secret(\"s3\")".into()) }
+    }
+}
+
+impl fmt::Display for Backup {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self.every_ms {
+            None => f.write_str("copies only by `disco volume backup`")?,
+            Some(DAY_MS) => f.write_str("a copy every night")?,
+            Some(every) => write!(f, "a copy every {}", duration(every))?,
+        }
+        match self.pause_ms {
+            COPY_PAUSE_MS => {}
+            0 => f.write_str(", no pause")?,
+            pause => write!(f, ", a pause of at most {}", duration(pause))?,
+        }
+        if !self.before.is_empty() {
+            write!(f, ", after `{}`", self.before.join(" "))?;
+        }
+        if self.skip.is_empty() { Ok(()) } else { write!(f, ", without {}", self.skip.join(" ")) }
+    }
+}

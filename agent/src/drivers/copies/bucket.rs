@@ -1,0 +1,138 @@
+//! The files of a repository in S3.
+//!
+//! The leader talks to the storage, and not the copying process: that one runs as root, and with the bucket's key a hijacked worker could
+//! delete the copies of all volumes. A file waits on the leader's disk until the storage has it, so that an upload can be repeated.
+
+use super::keeper::Store;
+use crate::model::copies::BucketAccess;
+use disco_copies::{GET_BYTES_MAX, Place, is_name};
+use ring::digest::{Context, SHA256};
+use sigv4_ec2::{Credentials, S3};
+use std::{
+    fs::DirBuilder,
+    io::{self, ErrorKind, Read, Write},
+    os::unix::fs::DirBuilderExt,
+    path::PathBuf,
+};
+
+/// Pages of one list, and the files of one folder that are in memory together.
+const PAGES_MAX: usize = 10_000;
+const FILES_MAX: usize = 20_000;
+
+pub struct BucketFiles {
+    s3: S3,
+    /// The beginning of all keys of the repository, with a slash at its end.
+    prefix: String,
+    spool: PathBuf,
+}
+
+impl BucketFiles {
+    /// `spool`: a folder for files that wait for their upload.
+    ///
+    /// # Errors
+    /// The secret is no key.
+    pub fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
+        let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
+        let (id, secret) = key.as_login().ok_or_else(wrong)?;
+        let (bucket, prefix) = folder.path.split_once('/').ok_or_else(|| io::Error::other("a repository needs a folder of its own"))?;
+        let s3 = S3::new(&folder.endpoint, &folder.region, bucket, Credentials::new(id.trim(), secret.trim(), None));
+        Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
+    }
+
+    /// Deletes the repository. Objects with other names than those of a repository stay.
+    ///
+    /// # Errors
+    /// The storage refuses, or cannot be reached.
+    pub fn delete_all(&self) -> io::Result<()> {
+        self.each_file("", |name, _| self.s3.delete(&self.key(name)?))
+    }
+
+    fn key(&self, name: &str) -> io::Result<String> {
+        let key = is_name(name).then(|| format!("{}{name}", self.prefix));
+        key.ok_or_else(|| io::Error::new(ErrorKind::InvalidInput, "no file of a repository has this name"))
+    }
+
+    fn each_file(&self, below: &str, mut visit: impl FnMut(&str, u64) -> io::Result<()>) -> io::Result<()> {
+        let mut next = None;
+        for _ in 0..PAGES_MAX {
+            let page = self.s3.list(&format!("{}{below}", self.prefix), next.as_deref())?;
+            let names = page.objects.iter().filter_map(|(key, length)| Some((key.strip_prefix(&self.prefix)?, *length)));
+            names.filter(|(name, _)| is_name(name)).try_for_each(|(name, length)| visit(name, length))?;
+            next = page.next;
+            if next.is_none() {
+                return Ok(());
+            }
+        }
+        Err(too_many())
+    }
+}
+
+fn too_many() -> io::Error {
+    io::Error::other("the bucket lists too many files")
+}
+
+impl Store for BucketFiles {
+    /// The name of each other file is the digest of its content, so `put` cannot change it.
+    fn protects(&mut self, name: &str) -> io::Result<bool> {
+        match (name == "config").then(|| self.get(name, 0, 1)) {
+            Some(Ok(_)) => Ok(true),
+            Some(Err(error)) if error.kind() != ErrorKind::NotFound => Err(error),
+            _ => Ok(false),
+        }
+    }
+
+    fn room(&self) -> io::Result<u64> {
+        Ok(u64::MAX)
+    }
+}
+
+impl Place for BucketFiles {
+    fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
+        let key = self.key(name)?;
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
+        let (mut file, mut digest, mut piece) = (tempfile::tempfile_in(&self.spool)?, Context::new(&SHA256), vec![0; 32 << 10]);
+        while let count @ 1.. = content.read(&mut piece)? {
+            digest.update(&piece[..count]);
+            file.write_all(&piece[..count])?;
+        }
+        let digest = hex::encode(digest.finish());
+        if name != "config" && !name.ends_with(&digest) {
+            return Err(io::Error::new(ErrorKind::InvalidData, "the file's content does not match its name"));
+        }
+        self.s3.put(&key, &file, &digest)
+    }
+
+    fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>> {
+        self.s3.get(&self.key(name)?, from, if length == 0 { GET_BYTES_MAX } else { length })
+    }
+
+    fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
+        let mut files = Vec::new();
+        self.each_file(&format!("{folder}/"), |name, length| {
+            files.push((name.to_owned(), length));
+            if files.len() > FILES_MAX { Err(too_many()) } else { Ok(()) }
+        })?;
+        Ok(files)
+    }
+
+    fn delete(&mut self, name: &str) -> io::Result<()> {
+        self.s3.delete(&self.key(name)?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::{backup::Bucket, secret::SecretValue};
+
+    #[test]
+    fn a_node_can_neither_change_a_file_nor_leave_its_repository() {
+        let spool = tempfile::tempdir().expect("a temporary folder");
+        let folder = Bucket { path: "b/data.2".into(), endpoint: "http://127.0.0.1:1".into(), region: "r".into(), key: "s3".into() };
+        let access = BucketAccess { folder, key: SecretValue::new(b"id:word".to_vec()) };
+        let mut files = BucketFiles::new(&access, spool.path().into()).expect("the key is valid");
+        let mut put = |name: &str| files.put(name, 1, &mut &b"x"[..]).map_err(|error| error.kind());
+        assert_eq!(put(&format!("index/{}", "ab".repeat(32))), Err(ErrorKind::InvalidData));
+        assert_eq!(put("../other.3/config"), Err(ErrorKind::InvalidInput));
+    }
+}

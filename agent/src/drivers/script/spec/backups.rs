@@ -1,0 +1,106 @@
+//! Reads the options of `cluster.volume()` and `cluster.backups()`.
+
+use serde_json::Value;
+
+use super::{
+    fields::{Fields, cut, duration, text, texts},
+    resources::size,
+};
+use crate::model::{
+    backup::{Backup, Backups, Bucket, NIGHTLY},
+    service::is_name,
+};
+
+/// The defaults of `region` and `key`.
+const REGION: &str = "us-east-1";
+const KEY: &str = "s3";
+
+/// `declared` may have `volumes`, with the options of each volume by its name, and `backups`. `None`: they change nothing.
+///
+/// # Errors
+/// A sentence that names the option and its allowed values.
+pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
+    let mut backups =
+        declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
+    for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
+        if !is_name(name) {
+            return Err(format!("`{}` is no name of a volume", cut(name)));
+        }
+        backups.volumes.insert(name.clone(), volume(options).map_err(|why| format!("volume `{name}`: {why}"))?);
+    }
+    backups.volumes.retain(|_, backup| *backup != NIGHTLY);
+    backups.check()?;
+    Ok((backups != Backups::default()).then(|| Box::new(backups)))
+}
+
+fn volume(options: &Value) -> Result<Backup, String> {
+    let fields = match Fields::of(options, "", &["backup"], &["size", "on_loss", "disk"])?.get("backup") {
+        None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
+        Some(Value::Bool(false)) => return Ok(Backup { every_ms: None, ..NIGHTLY.clone() }),
+        Some(backup) => Fields::of(backup, "backup.", &["every", "before", "pause", "skip"], &[])?,
+    };
+    Ok(Backup {
+        every_ms: fields.read("every", duration)?.or(NIGHTLY.every_ms),
+        before: fields.read("before", texts)?.unwrap_or_default(),
+        pause_ms: fields.read("pause", duration)?.unwrap_or(NIGHTLY.pause_ms),
+        skip: fields.read("skip", texts)?.unwrap_or_default(),
+    })
+}
+
+fn target(options: &Value) -> Result<Backups, String> {
+    let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate"], &["keep"])?;
+    let bucket = fields.read("to", text)?.filter(|to| to != "node").map(|to| bucket(&to, &fields)).transpose()?;
+    match ["endpoint", "region", "key"].into_iter().find(|field| bucket.is_none() && fields.get(field).is_some()) {
+        Some(field) => Err(format!("`{field}` needs a bucket in `to`")),
+        None => Ok(Backups { bucket, rate: fields.read("rate", size)?, ..Backups::default() }),
+    }
+}
+
+fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
+    let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\" or like \"s3://bucket/folder\"")?;
+    let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
+    let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
+    // A text may be the key itself, so no message may show it. `Backups::check` refuses the empty name.
+    let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
+    Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    #[test]
+    fn options_have_defaults() {
+        assert_eq!(read(&json!({ "volumes": { "data": { "backup": true } }, "backups": { "to": "node" } })), Ok(None));
+        let volumes = json!({ "a": { "backup": false }, "b": { "backup": { "every": "6h", "before": ["sync"], "skip": ["*.tmp"] } } });
+        let read = read(&json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }));
+        let backups = read.expect("the options are valid").expect("they change something");
+        assert_eq!(["a", "b", "c"].map(|name| backups.of(name).every_ms), [None, Some(21_600_000), Some(86_400_000)]);
+        let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names one");
+        assert_eq!([path, endpoint, key], ["b/f", "https://s3.eu-west-1.amazonaws.com", "s3"]);
+    }
+
+    #[test]
+    fn wrong_options_are_refused_by_name() {
+        let volume = |options| json!({ "volumes": { "data": options } });
+        let backups = |options| json!({ "backups": options });
+        for (declared, expected) in [
+            (volume(json!({ "size": "1GiB" })), "volume `data`: `size` is not available yet"),
+            (volume(json!({ "on_loss": { "restore": "15m" } })), "`on_loss` is not available yet"),
+            (volume(json!({ "backup": { "every": "1m" } })), "`backup.every` must be at least"),
+            (volume(json!({ "backup": { "pause": "1h" } })), "`backup.pause` must be at most"),
+            (volume(json!({ "backup": { "before": "sync" } })), "`backup.before` must be a list"),
+            (backups(json!({ "keep": { "days": 7 } })), "`keep` is not available yet"),
+            (backups(json!({ "rate": 5 })), "`rate` must be at least"),
+            (backups(json!({ "to": "bucket" })), "`to` must be"),
+            (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),
+            (backups(json!({ "endpoint": "https://s3.example.com" })), "`endpoint` needs a bucket"),
+            (backups(json!({ "to": "s3://a", "endpoint": "s3.example.com" })), "`endpoint` must be"),
+            (backups(json!({ "to": "s3://a", "key": "id:word" })), "`key` must be a secret"),
+        ] {
+            let error = read(&declared).expect_err(expected);
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}
