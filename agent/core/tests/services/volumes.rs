@@ -340,3 +340,13 @@ fn the_plan_warns_of_an_empty_volume_beside_one_with_data_that_nothing_uses() {
     let warning = "; new, empty volume `date`; `data` is no longer used";
     assert!(changes("date")[0].ends_with(warning), "{:?}", changes("date"));
 }
+
+#[test]
+fn data_is_deleted_only_after_its_task_has_ended() {
+    let mut cluster = with_db();
+    cluster.apply(Command::Volume(VolumeChange::Remove { name: "data".into(), used: true }));
+    cluster.apply(Command::Volume(VolumeChange::Delete { number: 1, early: true }));
+    assert_eq!(cluster.calls(), []);
+    cluster.run_orders();
+    assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(1), name: Some("data".into()), number: 1 }]);
+}

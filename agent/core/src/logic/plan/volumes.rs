@@ -1,7 +1,10 @@
 //! Deletes the data of given-up volumes when their time is over.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{command::Command, volume::VolumeChange};
+use crate::model::{
+    command::Command,
+    volume::{GivenUpVolume, VolumeChange},
+};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {
@@ -12,10 +15,20 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
         } else if input.has_alive(node)
+            && !is_in_use(input, volume)
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
             decisions.push(Decision::Call(Call::DeleteVolume { node, name: Some(volume.name.clone()), number }));
         }
     }
+}
+
+/// Whether a task that may have the volume has not ended yet. If it is just starting, it would make the deleted folder again.
+fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
+    let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
+    ending.any(|task| {
+        let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+        spec.is_none_or(|spec| spec.data().any(|name| name == volume.name))
+    })
 }
