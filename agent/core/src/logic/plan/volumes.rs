@@ -14,8 +14,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             if volume.kept_ms().is_some_and(|kept_ms| input.waited_ms(volume.since_ms) >= kept_ms) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
-        } else if input.state.nodes.get(&node).is_some_and(|node| input.is_alive(node))
-            && !may_be_in_use(input, volume)
+        } else if input.has_alive(node)
+            && !is_in_use(input, volume)
+            && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
             decisions.push(Decision::Call(Call::DeleteVolume { node, name: Some(volume.name.clone()), number }));
@@ -23,8 +24,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Whether a task that had the volume has not ended yet. Its node may not know that it must stop, and may even start it again.
-fn may_be_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
+/// Whether a task that may have the volume has not ended yet. If it is just starting, it would make the deleted folder again.
+fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
     let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
     ending.any(|task| {
         let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));

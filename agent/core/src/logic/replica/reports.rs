@@ -13,6 +13,7 @@ use crate::model::{
     notice::Problem,
     query::{Answer, Report},
     report::DOUBLED,
+    volume::VolumeChange,
 };
 use std::collections::BTreeMap;
 
@@ -45,6 +46,7 @@ impl Allowances {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
                 (*node, false)
             }
+            Command::Volume(VolumeChange::Zone { node, .. }) => (*node, false),
             Command::NodeUpdate { node, .. } => (*node, true),
             _ => return true,
         };
@@ -209,6 +211,9 @@ impl Replica {
         }
         self.handle_reported_certificate_status(report.node, report.certificate_status);
         self.handle_reported_description(&report);
+        if let Some(command) = self.state.zone_change(report.node, &report.time_zone) {
+            self.propose_soon(command);
+        }
         if outdated {
             let Report { node, address, cpus, memory, commands_known, .. } = report;
             self.propose_soon(Command::NodeUpdate { node, address, cpus, memory, commands_known });
