@@ -16,7 +16,7 @@ use crate::{
     },
     model::{
         codec,
-        copies::{Access, BucketAccess, CopyOrder, CopyOutcome},
+        copies::{Access, BucketAccess, CopyOrder, CopyOutcome, CopyRecord},
         ids::NodeId,
         io::Input,
         limits::COPY_MS_MAX,
@@ -271,7 +271,16 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
-                    return Ok(outcome);
+                    // A hijacked node must not keep its copy due for ever.
+                    return Ok(match (outcome, order.fill_from.is_some()) {
+                        (CopyOutcome::Copied(copy), false) => {
+                            CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
+                        }
+                        (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
+                            CopyOutcome::Failed("the node's answer does not fit the order".into())
+                        }
+                        (other, _) => other,
+                    });
                 }
                 if let Some(rate) = order.rate {
                     pace(&mut free_at, piece.len(), rate).await;

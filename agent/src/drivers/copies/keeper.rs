@@ -38,7 +38,9 @@ impl Store for Folder {
 
     fn room(&self) -> io::Result<u64> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        room::left(File::open(&self.0)?)
+        // Leave a tenth of the disk, at most 10 GiB, for this node's own images and volumes.
+        let reserve = (room::size(&self.0)?.0 / 10).min(10 << 30);
+        Ok(room::left(File::open(&self.0)?)?.saturating_sub(reserve))
     }
 }
 

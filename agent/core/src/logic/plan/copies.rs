@@ -20,6 +20,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
     let mut all = all(input.state, input.me);
     let mut busy: BTreeSet<NodeId> = all.iter().filter(|work| is_going(work.volume)).flat_map(|work| work.nodes).collect();
+    // A restore does not wait for copies, which may take hours: its service is down meanwhile.
+    let mut urgent: BTreeSet<NodeId> =
+        all.iter().filter(|work| work.turn.is_none() && is_going(work.volume)).flat_map(|work| work.nodes).collect();
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
     // A copy must not get between two steps of a move: the services are stopped then.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
@@ -28,8 +31,13 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
             let is_later = all.iter().filter_map(|other| other.turn).any(|other| other.0 == first && other.1 < place);
             is_later || reserved.iter().flatten().any(|node| nodes.contains(node))
         });
-        if !waits && input.observed.may_call(CallKey::CopyVolume(volume), now) && !nodes.iter().any(|node| busy.contains(node)) {
+        let is_restore = turn.is_none() && input.state.moving().is_none_or(|moving| moving.parts.iter().all(|part| part.new != volume));
+        let taken = if is_restore { &urgent } else { &busy };
+        if !waits && input.observed.may_call(CallKey::CopyVolume(volume), now) && !nodes.iter().any(|node| taken.contains(node)) {
             busy.extend(nodes);
+            if turn.is_none() {
+                urgent.extend(nodes);
+            }
             decisions.push(Decision::Call(Call::CopyVolume { repository, volume }));
         }
     }

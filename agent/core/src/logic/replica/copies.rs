@@ -108,10 +108,11 @@ impl Replica {
         let (Some(access), Some(leading)) = (self.bucket_access(repository), &mut self.leading) else { return };
         let key = CallKey::DeleteVolume(repository);
         leading.observed.begin(key, self.now.mono);
+        let never_worked = self.state.repository(repository).is_some_and(|copies| copies.newest.is_none() && copies.failures > 0);
         match access {
-            Ok(access) => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
-            // A person has removed the key, so the files stay in the bucket.
-            Err(_) => self.handle_node_answer(key, true),
+            Ok(access) if !never_worked => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
+            // A person has removed the key, or the bucket may not exist. Any files stay there, but the record must not stay for ever.
+            _ => self.handle_node_answer(key, true),
         }
     }
 

@@ -7,7 +7,7 @@ use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
     copies::{CopyRecord, CopySource, Keeper, Repository},
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, REPOSITORIES_PER_VOLUME_MAX, REPOSITORY_MS_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, REPOSITORIES_PER_VOLUME_MAX, REPOSITORY_MS_MAX, VOLUME_KEPT_MS},
     node::NodeState,
     volume::{GivenUpVolume, VolumeRecord},
 };
@@ -142,7 +142,12 @@ impl State {
         // Copies on the volume's own node, which a restored volume may have, are the least useful ones.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
-        let oldest = filled().min_by_key(|(_, copies)| (Some(&copies.keeper) != own.as_ref(), copies.at_ms())).map(|(oldest, _)| oldest);
+        // Of two repositories with recent copies, the earlier one stays. Otherwise two quick changes of the place would delete all history.
+        let worth = |(other, copies): &(u64, &Repository)| {
+            let is_recent = now < copies.changed_ms.saturating_add(VOLUME_KEPT_MS);
+            (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { copies.changed_ms })
+        };
+        let oldest = filled().filter(|(other, _)| *other != number).min_by_key(worth).map(|(oldest, _)| oldest);
         if filled().count() > REPOSITORIES_PER_VOLUME_MAX
             && let Some(oldest) = oldest.and_then(|oldest| self.change_repository(oldest))
         {
