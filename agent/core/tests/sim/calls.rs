@@ -372,8 +372,11 @@ impl World {
             }
             Some(Answer::Refused { code: "removed", .. }) if is_known => self.report_ends(reporting, Some(Input::Removed)),
             Some(Answer::Refused { code: DOUBLED, .. }) => {
-                reporting.report.doubled = true;
                 self.at(self.now, Event::Tell { host, life, input: Input::Doubled(asked) });
+                if !reporting.report.doubled && asked.is_some_and(|node| node != reporting.report.node) {
+                    return self.report_ends(reporting, None);
+                }
+                reporting.report.doubled = true;
                 self.report_goes_on(reporting);
             }
             Some(Answer::AskLeader { leader, address }) => {

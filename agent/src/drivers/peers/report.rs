@@ -83,9 +83,13 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
             }
             Err(status) if code_of(&status) == "removed" && way.node.is_some() => return Input::Removed,
             Err(status) if code_of(&status) == DOUBLED => {
+                peers.0.replica.report(Input::Doubled(way.node));
+                // If the leader has refused, this node may only have a new address. A second visit with `doubled` would be refused, too.
+                if !report.doubled && way.node.is_some_and(|node| node != report.node) {
+                    return best;
+                }
                 // Go on, so that the leader hears of this process and can name it in the status.
                 report.doubled = true;
-                peers.0.replica.report(Input::Doubled(way.node));
             }
             Err(status) => {
                 log::debug!("report to {}: {}", way.address, status.message());

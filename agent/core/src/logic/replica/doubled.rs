@@ -88,7 +88,9 @@ impl Replica {
         let Some(place) = processes.iter().position(|process| process.boot == report.boot) else { return false };
         let (own, now) = (&processes[place], self.now.mono);
         let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
-            _ if other_place == place || !other.may_be_at(&record.address) => false,
+            _ if other_place == place => false,
+            // If both have new addresses, the one that was heard first keeps the place.
+            _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
             (true, true) => other.last + COPY_WAITS_MS > now,
             (true, false) => other.last + SILENT_MS > now,
             // Both name the same address.
