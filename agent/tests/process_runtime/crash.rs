@@ -157,8 +157,13 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
         for (number, pid) in (1..).zip(&pids[..2]) {
             assert_eq!(rig.event().await, (number, TaskEvent::Up { pid: *pid, ports: BTreeMap::new(), ready: true, limits: None }));
         }
-        assert_eq!(rig.event().await, (3, TaskEvent::Ended(Exit::Signal(15))), "the runner must know how the task ended");
+        let mut third = rig.event().await;
         assert_eq!(rig.found().await, (1..=3).map(|number| shell(number, "echo up; exec sleep 1000")).collect::<Vec<_>>());
+        // The runner records the end first, but reports it only when the task's last output is in its log.
+        if matches!(third, (3, TaskEvent::Up { .. })) {
+            third = rig.event().await;
+        }
+        assert_eq!(third, (3, TaskEvent::Ended(Exit::Signal(15))), "the runner must know how the task ended");
         assert_eq!(rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await.len(), 3);
         for number in [1, 2] {
             assert_eq!(rig.stop(number, 15, 5_000).await, Exit::Signal(15));
