@@ -45,6 +45,7 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
         }
         let words = lab.ok(&["bootstrap", "--yes"]);
         assert_eq!(words.matches("and has this address now").count(), moved.len(), "{words}");
+        assert!(!words.contains("cannot log in"), "the former addresses are of no interest: {words}");
         let mut listed: Vec<String> = (1..=2).map(|number| format!("{}:5080", lab.listed(number))).collect();
         listed.sort();
         wait_until(SOON, "the nodes at their new addresses", || lab.nodes("ready") == listed, || lab.tell());

@@ -180,6 +180,10 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
     for entry in &inventory.hosts {
         let started = async {
+            // The node of this entry was just found at another address.
+            if !Inventory::read(&project.context)?.hosts.iter().any(|known| known.address == entry.address) {
+                return Ok(());
+            }
             let visit = visit(entry.clone(), inventory.target(entry)?).await?;
             // Skip hosts without a node of this folder's cluster. Without its identity a node can only join again, and that needs a cluster
             // that answers.

@@ -34,6 +34,10 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;
+    if visit.found.advertised == Some(entry.node_address()) {
+        // The node has the address already, and the leader accepts it after a few seconds. Another restart would only delay this.
+        return machine.set_up(None).await.map_err(|e| e.failure(&what));
+    }
     machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;
     project.progress.line(format!("host {}: its node was at {from} before, and has this address now", entry.address));
     Ok(())
