@@ -280,6 +280,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         orders: Box::default(),
         authorities: Default::default(),
         leave_seat: None,
+        calls_back: false,
     };
     play(async |spawner, here, there| {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, false);

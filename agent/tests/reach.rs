@@ -3,7 +3,8 @@
 mod common;
 
 use common::{BOUND, Daemon, address, relay::Relay, until};
-use proto::v1::{self, write_request::Op};
+use futures_lite::{StreamExt, stream};
+use proto::v1::{self, exec_input::Input, exec_output::Output, write_request::Op};
 
 fn named<'a>(status: &'a v1::Status, name: &str) -> &'a v1::Node {
     status.nodes.iter().find(|node| node.name == name).expect("the node has joined")
@@ -43,7 +44,7 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
     let mut hidden = Daemon::placed(&place, &nowhere, None, &joining(&first, "n2"));
     hidden.start();
     first.until("n2 has joined", |status| status.nodes.len() == 2 && named(status, "n2").state != "joining");
-    let _others = ["n3", "n4"].map(|name| Daemon::join(name, &first.token("manager"), &[&first.address]));
+    let others = ["n3", "n4"].map(|name| Daemon::join(name, &first.token("manager"), &[&first.address]));
     let status = first.until("the others are managers, and n2 is known to be unreachable", |status| {
         status.voters.len() == 3 && status.nodes.len() == 4 && named(status, "n2").state == "unreachable"
     });
@@ -58,7 +59,33 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
     assert!(refused.message().contains(&format!("cannot reach n2 at {nowhere}")), "{refused}");
 
     run_everywhere(&first);
-    first.until("the service runs on n2, too", |status| running(status).contains(&named(status, "n2").id.as_str()));
+    let status = first.until("the service runs on n2, too", |status| running(status).contains(&named(status, "n2").id.as_str()));
+
+    // Each manager reaches n2 over a connection that n2 makes.
+    let n2 = &named(&status, "n2").id;
+    let task = status.services.iter().flat_map(|service| &service.tasks).find(|task| task.node == *n2).expect("it runs");
+    for manager in others.iter().chain([&first]) {
+        let socket = manager.data().join("control.sock");
+        assert_eq!(until("a manager runs a program on n2", BOUND, || node_name_in(&socket, &task.id).ok()), "n2\n");
+        let look = v1::ProgramRequest { node: n2.clone(), step: "look".into(), ..Default::default() };
+        let runs = common::ask(&socket, async |mut disco| disco.program(look).await).expect("an upgrade can ask n2");
+        assert!(runs.has_leader, "{runs:?}");
+    }
+    assert_eq!(named(&first.until("a leader answers", |_| true), "n2").state, "unreachable");
+}
+
+/// Asks a task for the name of its node, as `disco exec` would.
+fn node_name_in(socket: &std::path::Path, task: &str) -> Result<String, tonic::Status> {
+    let command = ["sh", "-c", "echo $DISCO_NODE_NAME"].map(str::to_owned).into();
+    let start = v1::ExecInput { input: Some(Input::Start(v1::ExecStart { task: task.into(), command, ..Default::default() })) };
+    common::ask(socket, async |mut disco| {
+        let mut outputs = disco.exec(stream::once(start).chain(stream::pending())).await?.into_inner();
+        let mut printed = Vec::new();
+        while let Some(Output::Out(bytes)) = outputs.message().await?.and_then(|next| next.output) {
+            printed.extend(bytes);
+        }
+        Ok(tonic::Response::new(String::from_utf8_lossy(&printed).into_owned()))
+    })
 }
 
 /// `db` answers on n2 only. The program of `caller` ends when it has heard that answer.

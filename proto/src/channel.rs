@@ -5,7 +5,7 @@
 
 use std::{
     future::Future,
-    net::{SocketAddr, TcpStream, ToSocketAddrs},
+    net::TcpStream,
     os::unix::net::UnixStream,
     path::PathBuf,
     pin::Pin,
@@ -21,10 +21,12 @@ use futures_lite::{AsyncRead, AsyncWrite, future::or};
 use futures_rustls::TlsConnector;
 use hyper::client::conn::http2::SendRequest;
 use rustls::{ClientConfig, pki_types::ServerName};
-use smol::{Async, lock::Mutex};
+use smol::{Async, channel::Sender, lock::Mutex};
 use tonic::{Status, body::Body};
 
 use crate::{
+    callback::{CallbackId, Callbacks},
+    dial::dial,
     explain::explain,
     io::{HyperIo, SmolTimer, Spawner, with_timeout},
     is_streaming,
@@ -84,6 +86,8 @@ struct Shared {
 
 enum Target {
     Tcp(Arc<ClientConfig>),
+    /// The other node makes the connection, when it gets an id over this sender.
+    Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
 
@@ -112,6 +116,18 @@ impl Channel {
     /// A channel to a node's port (`host:port`). It connects with the first call.
     pub fn tcp(spawner: Spawner, address: String, tls: Arc<ClientConfig>, limits: ChannelLimits) -> Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
+    }
+
+    /// A channel to a node that cannot be called at `address`. `requests` leads to that node, which answers with
+    /// [`Callbacks::call_back`]. `callbacks`: those of this process's own port.
+    pub fn by_callback(
+        spawner: Spawner,
+        address: String,
+        tls: Arc<ClientConfig>,
+        callbacks: Callbacks,
+        requests: Sender<CallbackId>,
+    ) -> Channel {
+        Channel::new(spawner, address.into(), Target::Callback(tls, callbacks, requests), ChannelLimits::default())
     }
 
     /// A channel to a node's `control.sock`.
@@ -194,7 +210,7 @@ impl Shared {
         // The authority is the node's TLS name: tonic's clients leave it empty, but HTTP/2 requires one (RFC 9113, 8.3.1).
         let path = request.uri().path_and_query().cloned().unwrap_or(http::uri::PathAndQuery::from_static("/"));
         *request.uri_mut() = http::Uri::builder()
-            .scheme(if matches!(self.target, Target::Tcp(_)) { "https" } else { "http" })
+            .scheme(if matches!(self.target, Target::Unix(_)) { "http" } else { "https" })
             .authority(SERVER_NAME)
             .path_and_query(path)
             .build()
@@ -275,44 +291,23 @@ impl Shared {
     }
 
     async fn connect(&self) -> Result<Connection, String> {
-        match &self.target {
-            Target::Tcp(tls) => {
-                let socket = self.connect_tcp().await?;
-                let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
-                let stream = TlsConnector::from(Arc::clone(tls)).connect(name, socket).await.map_err(|error| explain(&error))?;
-                let session = session_of(stream.get_ref().1);
-                self.start_http2(stream, Some(session)).await
+        let (tls, socket): (_, Async<TcpStream>) = match &self.target {
+            Target::Tcp(tls) => (tls, dial(&self.address).await?),
+            Target::Callback(tls, callbacks, requests) => {
+                let mut id = CallbackId::default();
+                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "the kernel gives no random numbers")?;
+                (tls, callbacks.request(requests, id).await?)
             }
             Target::Unix(path) => {
                 let path = SocketPath::of(path).map_err(|error| explain(&error))?;
                 let socket = Async::<UnixStream>::connect(path.as_path()).await.map_err(|error| explain(&error))?;
-                self.start_http2(socket, None).await
+                return self.start_http2(socket, None).await;
             }
-        }
-    }
-
-    async fn connect_tcp(&self) -> Result<Async<TcpStream>, String> {
-        let mut why = "no such host".to_owned();
-        for address in self.resolve().await? {
-            match Async::<TcpStream>::connect(address).await {
-                Ok(socket) => {
-                    let _ = socket.get_ref().set_nodelay(true);
-                    return Ok(socket);
-                }
-                Err(error) => why = explain(&error),
-            }
-        }
-        Err(why)
-    }
-
-    async fn resolve(&self) -> Result<Vec<SocketAddr>, String> {
-        // Parse addresses directly: most targets are addresses, and a name lookup needs a thread.
-        if let Ok(address) = self.address.parse() {
-            return Ok(vec![address]);
-        }
-        let address = Arc::clone(&self.address);
-        let found = smol::unblock(move || address.to_socket_addrs()).await;
-        found.map(Iterator::collect).map_err(|error| error.to_string())
+        };
+        let name = ServerName::try_from(SERVER_NAME).expect("node.disco is a DNS name");
+        let stream = TlsConnector::from(Arc::clone(tls)).connect(name, socket).await.map_err(|error| explain(&error))?;
+        let session = session_of(stream.get_ref().1);
+        self.start_http2(stream, Some(session)).await
     }
 
     async fn start_http2<IO>(&self, io: IO, session: Option<Session>) -> Result<Connection, String>

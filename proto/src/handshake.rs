@@ -1,6 +1,6 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must begin a TLS record, or be `LINK_GREETING`. So the server closes a connection with plain HTTP or
+//! The first byte of a connection must begin a TLS record, or be one of two greetings. So the server closes a connection with plain HTTP or
 //! random bytes before it allocates anything for TLS. The expensive part of the handshake begins only when the whole ClientHello has
 //! arrived, and only if the connection gets one of the limited places for handshakes.
 
@@ -18,7 +18,7 @@ use futures_rustls::{LazyConfigAcceptor, server::TlsStream};
 use rustls::{ServerConfig, server::Acceptor};
 use smol::Async;
 
-use crate::admission::Place;
+use crate::{admission::Place, callback::CALLBACK_GREETING};
 
 /// RFC 8446, 5.1: content type of the record that begins a handshake.
 const TLS_HANDSHAKE: u8 = 22;
@@ -59,6 +59,7 @@ pub(crate) fn until_evicted<T>(
 pub(crate) enum Purpose {
     Requests,
     Link,
+    Callback,
 }
 
 /// Waits for the first byte of a connection, and leaves it in the socket.
@@ -68,6 +69,7 @@ pub(crate) async fn purpose_of(socket: &Async<TcpStream>) -> io::Result<Purpose>
         0 => Err(io::ErrorKind::UnexpectedEof.into()),
         _ if first[0] == TLS_HANDSHAKE => Ok(Purpose::Requests),
         _ if first[0] == LINK_GREETING => Ok(Purpose::Link),
+        _ if first[0] == CALLBACK_GREETING => Ok(Purpose::Callback),
         _ => Err(io::Error::new(io::ErrorKind::InvalidData, "not TLS")),
     }
 }

@@ -9,8 +9,10 @@
 #![forbid(unsafe_code)]
 
 mod admission;
+mod callback;
 mod channel;
 mod connection;
+mod dial;
 pub mod download;
 mod eviction;
 mod explain;
@@ -25,6 +27,7 @@ mod source;
 mod tls;
 
 pub use admission::CallerStatusHandle;
+pub use callback::{CallbackId, Callbacks};
 pub use channel::{Channel, ChannelLimits};
 pub use explain::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE};
 pub use handshake::LINK_GREETING;

@@ -2,7 +2,7 @@
 
 use std::{fmt, net::TcpStream, sync::Arc, time::Duration};
 
-use crate::tls::Session;
+use crate::{callback::Callbacks, tls::Session};
 
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
@@ -19,6 +19,8 @@ pub struct ServerLimits {
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
+    /// Connections from and to nodes that cannot be called.
+    pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
     /// Open requests on one connection. Callers without a certificate may have fewer.
@@ -115,6 +117,7 @@ impl Default for ServerLimits {
             unknown_callers_max: 16,
             identify_caller: IdentifyCaller::default(),
             take_link: TakeLink::default(),
+            callbacks: Callbacks::default(),
             handshake_timeout: Duration::from_secs(5),
             streams_per_connection_max: 32,
             message_bytes_max: 512 * 1024,

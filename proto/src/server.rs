@@ -16,7 +16,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use futures_lite::future::yield_now;
+use futures_lite::future::{or, yield_now};
 use rustls::ServerConfig;
 use smol::Async;
 use tonic::body::Body;
@@ -96,7 +96,8 @@ where
     match listener {
         Listener::Tcp(listener, tls) => loop {
             for _ in 0..ACCEPTS_IN_A_ROW {
-                match listener.accept().await {
+                // Callbacks come first: a flood of other connections must not delay them.
+                match or(next_callback(&acceptor.limits), listener.accept()).await {
                     Ok((socket, address)) => acceptor.admit_tcp(socket, address, Arc::clone(&tls)),
                     Err(error) => accept_failed(error).await?,
                 }
@@ -110,6 +111,17 @@ where
                 Err(error) => accept_failed(error).await?,
             }
         },
+    }
+}
+
+/// The next connection that this process has made for a caller, and the caller's address.
+async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, SocketAddr)> {
+    loop {
+        let socket = limits.callbacks.next_made().await;
+        // Without an address, the connection has ended already.
+        if let Ok(address) = socket.get_ref().peer_addr() {
+            return Ok((socket, address));
+        }
     }
 }
 
@@ -155,6 +167,10 @@ where
                         (limits.take_link.0)(socket);
                     }
                     return;
+                }
+                Ok(Purpose::Callback) => {
+                    let accepted = Box::pin(until_evicted(&place, deadline, limits.callbacks.accept(socket))).await;
+                    return accepted.unwrap_or_else(|error| log::debug!("{address}: {}", explain(&error)));
                 }
                 Err(error) => return log::debug!("{address}: {}", explain(&error)),
             }

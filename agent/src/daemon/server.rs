@@ -37,7 +37,7 @@ impl Server {
         let asked = api.clone();
         let identify_caller = IdentifyCaller(Arc::new(move |caller| asked.authorizer.knows(caller)));
         let take_link = TakeLink(Arc::new(move |connection| links.take(connection)));
-        let limits = ServerLimits { free_memory, identify_caller, take_link, ..server_limits() };
+        let limits = ServerLimits { free_memory, identify_caller, take_link, callbacks: api.peers.callbacks(), ..server_limits() };
         let port = Listener::tcp(config.listen, trust.server_tls()).map_err(|error| ListenError(config.listen.to_string(), error))?;
         let path = data_dir.file("control.sock");
         let socket = Listener::unix(&path).map_err(|error| ListenError(path.display().to_string(), error))?;

@@ -310,6 +310,12 @@ impl v1::peer_server::Peer for Echo {
         Ok(Response::new(request.into_inner()))
     }
 
+    type CallbacksStream = Pin<Box<dyn Stream<Item = Result<v1::CallbackRequest, Status>> + Send>>;
+
+    async fn callbacks(&self, _: Request<v1::Done>) -> Result<Response<Self::CallbacksStream>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     type NodeVolumeStream = Pin<Box<dyn Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
 
     async fn node_volume(&self, _: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {

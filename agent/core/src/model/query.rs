@@ -205,6 +205,8 @@ pub enum Answer {
         authorities: Authorities,
         /// The reported Raft seat, if it has left the group: the node must give it up.
         leave_seat: Option<MemberId>,
+        /// The leader cannot call the node. So the node must connect to the managers when they have a request.
+        calls_back: bool,
         log: LogFacts,
     },
     /// A member that knows no leader answers a node's report with this: the newest known address of each member. Each member

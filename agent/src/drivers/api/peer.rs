@@ -18,7 +18,7 @@ use crate::{
         task::Orders,
     },
 };
-use futures_lite::future::or;
+use futures_lite::{StreamExt, future::or};
 use proto::v1::{self, Done, peer_server::Peer};
 use std::{
     pin::pin,
@@ -87,9 +87,9 @@ impl Peer for PeerService {
         };
         let report = from_proto::report(request.into_inner(), from)?;
         match self.0.replica.ask(Principal::Node(from), Ask::Report(report)).await {
-            Answer::Reported { leader, leader_address, managers, removed, orders, authorities, leave_seat, log } => {
+            Answer::Reported { leader, leader_address, managers, removed, orders, authorities, leave_seat, calls_back, log } => {
                 let reply = to_proto::report_reply(leader, leader_address, managers, removed, &orders, &authorities, leave_seat);
-                Ok(Response::new(v1::ReportReply { log: codec::encode(&log), ..reply }))
+                Ok(Response::new(v1::ReportReply { log: codec::encode(&log), calls_back, ..reply }))
             }
             // A node with an earlier release treats this answer like a failed report.
             Answer::Leaderless { members, log } => {
@@ -103,6 +103,15 @@ impl Peer for PeerService {
     async fn echo(&self, request: Request<v1::EchoData>) -> Result<Response<v1::EchoData>, Status> {
         self.0.authorizer.node(&request)?;
         Ok(Response::new(request.into_inner()))
+    }
+
+    type CallbacksStream = logs::Replies<v1::CallbackRequest>;
+
+    async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
+        let from = self.0.authorizer.node(&request)?;
+        let requests = self.0.peers.callback_requests(from).map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
+        let (api, (caller, _)) = (self.0.clone(), super::split_caller(request));
+        Ok(Response::new(logs::while_allowed(Box::pin(requests), move || api.authorizer.node(&caller).map(drop))))
     }
 
     type TaskLogsStream = logs::Lines;

@@ -4,6 +4,7 @@
 //! have their own stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost
 //! messages. Calls that take time run as tasks, and each task reports exactly one input at its end.
 
+mod callbacks;
 mod images;
 pub mod join;
 mod link;
@@ -67,6 +68,7 @@ struct Shared {
     /// The node that got the last report, and its channel: kept open for the next report.
     reporting: Mutex<Option<(Visit, Channel)>>,
     detour: Mutex<Option<report::Detour>>,
+    callbacks: callbacks::CallbackStreams,
     /// Set once we have logged that this node and its peers reject each other's certificates.
     rejected: AtomicBool,
 }
@@ -81,6 +83,7 @@ impl Peers {
             links: Mutex::default(),
             reporting: Mutex::default(),
             detour: Mutex::default(),
+            callbacks: Default::default(),
             rejected: AtomicBool::new(false),
         }))
     }
@@ -178,7 +181,7 @@ impl Peers {
     pub async fn program(&self, node: NodeId, address: &str, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let mut request = tonic::Request::new(asked);
         request.set_timeout(PROGRAM_CHECKED_WITHIN);
-        Ok(self.client(node, address).program(request).await?.into_inner())
+        Ok(self.request_client(node, address).program(request).await?.into_inner())
     }
 
     /// Sends a program to a node.
@@ -189,7 +192,7 @@ impl Peers {
         let first = v1::ProgramPiece { sha256, total: program.length, data: Vec::new() };
         // If a piece cannot be read, end the stream: the node then refuses the program because it is incomplete.
         let rest = program.chunks.map_while(Result::ok).map(|piece| v1::ProgramPiece { data: piece.to_vec(), ..Default::default() });
-        self.client(node, address).keep_program(stream::once(first).chain(rest)).await.map(drop)
+        self.request_client(node, address).keep_program(stream::once(first).chain(rest)).await.map(drop)
     }
 
     /// Spawns tasks that belong to a link.
@@ -202,7 +205,7 @@ impl Peers {
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
     pub async fn task_logs(&self, node: NodeId, address: &str, wanted: v1::LogsRequest) -> Result<tonic::Streaming<v1::LogLine>, Status> {
-        Ok(self.client(node, address).task_logs(wanted).await?.into_inner())
+        Ok(self.request_client(node, address).task_logs(wanted).await?.into_inner())
     }
 
     /// What another node and its tasks use.
@@ -210,7 +213,7 @@ impl Peers {
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
     pub async fn usage(&self, node: NodeId, address: &str) -> Result<v1::NodeUsage, Status> {
-        Ok(self.client(node, address).node_usage(v1::Done {}).await?.into_inner())
+        Ok(self.request_client(node, address).node_usage(v1::Done {}).await?.into_inner())
     }
 
     /// Works on the data of a volume on another node. This uses a separate connection, as `task_exec` does.
@@ -223,7 +226,7 @@ impl Peers {
         address: &str,
         input: impl Stream<Item = v1::VolumeInput> + Send + 'static,
     ) -> Result<Option<v1::VolumeOutput>, Status> {
-        let channel = self.channel(address, Expected::Node(node));
+        let channel = self.separate_channel(node, address);
         let mut output = channel.peer_client().node_volume(input).await?.into_inner();
         output.message().await
     }
@@ -238,7 +241,7 @@ impl Peers {
         address: &str,
         input: impl Stream<Item = v1::VolumeInput> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<v1::VolumeOutput, Status>> + Send + 'static, Status> {
-        let channel = self.channel(address, Expected::Node(node));
+        let channel = self.separate_channel(node, address);
         let output = channel.peer_client().node_volume(input).await?.into_inner();
         Ok(keeping(channel, output))
     }
@@ -256,7 +259,7 @@ impl Peers {
         address: &str,
         input: impl Stream<Item = v1::ExecInput> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<v1::ExecOutput, Status>> + Send + 'static, Status> {
-        let channel = self.channel(address, Expected::Node(node));
+        let channel = self.separate_channel(node, address);
         let output = channel.peer_client().task_exec(input).await?.into_inner();
         Ok(keeping(channel, output))
     }
@@ -271,7 +274,7 @@ impl Peers {
         address: &str,
         input: impl Stream<Item = v1::TunnelPiece> + Send + 'static,
     ) -> Result<impl Stream<Item = Result<v1::TunnelPiece, Status>> + Send + 'static, Status> {
-        let channel = self.channel(address, Expected::Node(node));
+        let channel = self.separate_channel(node, address);
         let output = channel.peer_client().task_tunnel(input).await?.into_inner();
         Ok(keeping(channel, output))
     }
@@ -285,6 +288,16 @@ impl Peers {
     fn client(&self, node: NodeId, address: &str) -> PeerClient<Channel> {
         let channel = self.with_link(node, address, |link| link.channel.clone());
         channel.peer_client()
+    }
+
+    /// Like `client`, but this also reaches a node that cannot be called.
+    fn request_client(&self, node: NodeId, address: &str) -> PeerClient<Channel> {
+        self.channel_by_callback(node, address).map_or_else(|| self.client(node, address), |channel| channel.peer_client())
+    }
+
+    /// A new channel, also to a node that cannot be called.
+    fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
+        self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, Expected::Node(node)))
     }
 
     /// The link to a node. Opens a new one if there is none, or if the node's address has changed.

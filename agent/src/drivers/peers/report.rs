@@ -10,7 +10,7 @@ use crate::{
         authority::Authorities,
         ids::NodeId,
         io::Input,
-        query::{LogFacts, ManagerAddress, Report},
+        query::{LogFacts, ManagerAddress, Peer, Report},
         report::DOUBLED,
         task::Orders,
     },
@@ -143,7 +143,15 @@ async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Sta
     if let Some(node) = visit.way.node {
         let mut log: LogFacts = from_proto::records("log", &reply.log)?;
         // An older build says nothing about its log. Only a leader names both the leader and the managers.
-        log.leads |= !reply.leader.is_empty() && !reply.managers.is_empty();
+        let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
+        log.leads |= leads;
+        if leads {
+            let managers = if reply.calls_back { from_proto::peers(reply.managers.clone())? } else { Vec::new() };
+            let others = managers.into_iter().filter(|manager| manager.node != report.node);
+            // The leader answers at this address, but perhaps not at the one that it advertises.
+            let address_of = |manager: Peer| if manager.node == node { visit.way.address.clone() } else { manager.address };
+            peers.offer_callbacks(others.map(|manager| (manager.node, address_of(manager))).collect());
+        }
         peers.0.replica.report(Input::LogSeen(node, log));
     }
     answered(reply)

@@ -84,6 +84,7 @@ pub fn report_reply(
 ) -> v1::ReportReply {
     v1::ReportReply {
         log: Vec::new(),
+        calls_back: false,
         leader: leader.to_string(),
         leader_address: address,
         managers: peers(managers),

@@ -43,7 +43,12 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let mut programs = Programs::new(&session, &wish);
     let (mut steps, mut seen) = (Vec::new(), Vec::new());
     for node in in_order(&status) {
-        seen.push((node, look(&mut session.client, node, "").await?));
+        match look(&mut session.client, node, "").await {
+            Ok(runs) => seen.push((node, runs)),
+            // An older release does not call the managers back.
+            Err(_) if node.state == UNREACHABLE => progress.line(format!("{} is not upgraded: {}", node.name, node.reason)),
+            Err(failure) => return Err(failure),
+        }
     }
     // Begin with a node that is on trial: its trial may end at any moment, and then the node restarts. No other node may be down at that
     // time.
@@ -100,9 +105,6 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
         programs.tell_launches(&mut session).await?;
     }
     runner::renew(&mut session, &progress, wanted).await?;
-    for node in status.nodes.iter().filter(|node| node.state == UNREACHABLE) {
-        progress.line(format!("{} is not upgraded: {}", node.name, node.reason));
-    }
     let lost: Vec<&str> = status.nodes.iter().filter(|node| node.state == "lost").map(|node| node.name.as_str()).collect();
     if !lost.is_empty() {
         progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));
@@ -138,7 +140,8 @@ pub async fn finish(mut session: ClusterSession, yes: bool) -> Result<Exit, Fail
 
 /// The nodes that can be upgraded now: workers, then managers, then the leader.
 fn in_order(status: &v1::Status) -> Vec<&v1::Node> {
-    let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| ["ready", "draining"].contains(&node.state.as_str())).collect();
+    let mut nodes: Vec<&v1::Node> =
+        status.nodes.iter().filter(|node| ["ready", "draining", UNREACHABLE].contains(&node.state.as_str())).collect();
     nodes.sort_by_key(|node| (node.leader, node.role == "manager"));
     nodes
 }
@@ -195,9 +198,10 @@ mod tests {
             node("n3", "manager", "lost", false),
             node("n4", "worker", "draining", false),
             node("n5", "worker", "joining", false),
+            node("n6", "worker", UNREACHABLE, false),
         ];
         let status = v1::Status { nodes, ..Default::default() };
         let order: Vec<&str> = in_order(&status).iter().map(|node| node.name.as_str()).collect();
-        assert_eq!(order, ["n4", "n2", "n1"]);
+        assert_eq!(order, ["n4", "n6", "n2", "n1"]);
     }
 }

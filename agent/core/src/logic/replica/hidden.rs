@@ -3,7 +3,7 @@
 //! A hidden node connects to the nodes that may call its tasks, and they use these connections. Two hidden nodes cannot connect to each
 //! other. Both connect to the leader, which every node reaches, and its process for links joins the two connections.
 
-use super::{Replica, leading::Leading};
+use super::Replica;
 use crate::{
     logic::plan::CallKey,
     model::{
@@ -17,19 +17,21 @@ use std::collections::BTreeSet;
 impl Replica {
     /// This leader has tried to call a node.
     pub(super) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>) {
+        let was_hidden = self.is_hidden(node);
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
-            let record = self.state.nodes.get(&node);
-            let is_hidden = |leading: &Leading| record.is_some_and(|node| leading.cannot_call(node));
-            let was_hidden = is_hidden(leading);
             leading.observed.tested(node, address, obstacle, self.now.mono);
-            let has_changed = is_hidden(leading) != was_hidden;
             self.plan_soon();
-            if has_changed {
+            if self.is_hidden(node) != was_hidden {
                 // This node may have to connect hidden nodes, or no longer.
                 self.orders_changed();
             }
         }
+    }
+
+    /// Whether this node leads and cannot call the other one.
+    pub(super) fn is_hidden(&self, node: NodeId) -> bool {
+        self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
     }
 
     /// Adds to a node's table what it must do for hidden nodes. Only the leader knows which nodes these are.

@@ -151,6 +151,7 @@ impl Replica {
             orders,
             authorities: self.state.authorities(),
             leave_seat,
+            calls_back: self.is_hidden(reporter),
             log: self.log_facts(),
         };
         self.reply(ticket, answer);

@@ -1,0 +1,90 @@
+//! Requests to a node that cannot be called: for logs, `disco exec`, upgrades and the data of volumes.
+//!
+//! Such a node keeps a stream open to each manager. A manager that needs a connection asks for it there, and the node calls back
+//! (`proto::Callbacks`). Raft messages and the test of a node's port never use a callback, so the node stays `unreachable` and gets no vote.
+
+use super::Peers;
+use crate::{drivers::pki::Expected, model::ids::NodeId};
+use async_channel::{Receiver, Sender};
+use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, with_timeout};
+use smol::Task;
+use std::{
+    collections::BTreeMap,
+    sync::{Mutex, MutexGuard},
+    time::Duration,
+};
+use tonic::Status;
+
+/// How many requests for a callback may wait for one node.
+const WAITING_MAX: usize = 8;
+/// The streams are idle most of the time. These pings notice a lost manager, and keep the connection in the router's table.
+const PING_INTERVAL: Duration = Duration::from_secs(15);
+
+#[derive(Default)]
+pub(super) struct CallbackStreams {
+    port: Callbacks,
+    /// On a manager: the nodes that call back.
+    nodes: Mutex<BTreeMap<NodeId, Sender<CallbackId>>>,
+    /// On a node that cannot be called: the managers and their addresses, each with the future that reads its stream.
+    managers: Mutex<BTreeMap<(NodeId, String), Task<()>>>,
+}
+
+impl Peers {
+    /// The server of this node's port needs these.
+    pub fn callbacks(&self) -> Callbacks {
+        self.0.callbacks.port.clone()
+    }
+
+    /// From now on, asks `node` to call back, until the result is dropped. This ends the node's earlier stream.
+    pub fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
+        let (sender, requests) = async_channel::bounded(WAITING_MAX);
+        let mut nodes = locked(&self.0.callbacks.nodes);
+        nodes.retain(|_, requests| !requests.is_closed());
+        if let Some(earlier) = nodes.insert(node, sender) {
+            earlier.close();
+        }
+        requests
+    }
+
+    /// A new channel to a node that calls back. `None`: connect to the node's address.
+    pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
+        let requests = locked(&self.0.callbacks.nodes).get(&node).filter(|requests| !requests.is_closed())?.clone();
+        let tls = (self.0.tls)(Expected::Node(node));
+        Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
+    }
+
+    /// Keeps a stream open to exactly these managers. Each answer to a report calls this, so a broken stream is soon open again.
+    pub(super) fn offer_callbacks(&self, managers: Vec<(NodeId, String)>) {
+        let mut open = locked(&self.0.callbacks.managers);
+        open.retain(|manager, reading| managers.contains(manager) && !reading.is_finished());
+        for (manager, address) in managers {
+            open.entry((manager, address.clone())).or_insert_with(|| {
+                let limits = ChannelLimits { ping_interval: PING_INTERVAL, ..ChannelLimits::default() };
+                let channel = Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(Expected::Node(manager)), limits);
+                let port = self.callbacks();
+                self.0.spawner.0.spawn(async move {
+                    if let Err(status) = answer(&channel, &port).await {
+                        log::debug!("callbacks for {}: {}", channel.address(), status.message());
+                    }
+                })
+            });
+        }
+    }
+}
+
+/// Calls a manager back each time that it asks.
+async fn answer(manager: &Channel, port: &Callbacks) -> Result<(), Status> {
+    let mut requests = manager.peer_client().callbacks(v1::Done {}).await?.into_inner();
+    while let Some(request) = requests.message().await? {
+        let id = request.id.as_slice().try_into().map_err(|_| Status::invalid_argument("the id of a callback has the wrong length"))?;
+        let called = with_timeout(ChannelLimits::default().connect_timeout, port.call_back(manager.address(), id)).await;
+        if let Err(why) = called.unwrap_or_else(|| Err("no answer".into())) {
+            log::debug!("cannot call {} back: {why}", manager.address());
+        }
+    }
+    Ok(())
+}
+
+fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().expect("no code that holds this lock can panic")
+}

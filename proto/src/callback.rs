@@ -1,0 +1,96 @@
+//! Connections to a node that cannot be called, for example because it is behind a router.
+//!
+//! The client asks that node for a connection, over a stream that the node has opened. The node then connects to the client's port, and
+//! sends `CALLBACK_GREETING` and the id from the request. After that, the two change roles: the client begins the TLS handshake, and the
+//! node serves the connection as if it had accepted it. So the id only finds the waiting client. TLS proves who is at the other end.
+
+use std::{
+    collections::BTreeMap,
+    fmt, io,
+    net::TcpStream,
+    sync::{Arc, Mutex, MutexGuard},
+};
+
+use futures_lite::{AsyncReadExt, AsyncWriteExt};
+use smol::{
+    Async,
+    channel::{Receiver, Sender},
+};
+
+/// The first byte of a connection that answers a request for a callback. No TLS record begins with this byte.
+pub(crate) const CALLBACK_GREETING: u8 = b'C';
+
+/// A random number that identifies one request for a callback.
+pub type CallbackId = [u8; 16];
+
+/// The callbacks of one port, in both directions. Clones share them.
+#[derive(Clone)]
+pub struct Callbacks(Arc<Shared>);
+
+struct Shared {
+    /// The channels of this process that wait for a connection.
+    expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
+    /// Connections that this process has made, and that its server must serve.
+    made: (Sender<Async<TcpStream>>, Receiver<Async<TcpStream>>),
+}
+
+impl Default for Callbacks {
+    fn default() -> Callbacks {
+        Callbacks(Arc::new(Shared { expected: Mutex::default(), made: smol::channel::bounded(1) }))
+    }
+}
+
+impl fmt::Debug for Callbacks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("Callbacks")
+    }
+}
+
+impl Callbacks {
+    /// Answers the request `id` of the node at `address`. The server that has these callbacks in its limits serves the connection.
+    ///
+    /// # Errors
+    /// The address cannot be reached.
+    pub async fn call_back(&self, address: &str, id: CallbackId) -> Result<(), String> {
+        let mut socket = crate::dial::dial(address).await?;
+        socket.write_all(&[&[CALLBACK_GREETING], id.as_slice()].concat()).await.map_err(|error| error.to_string())?;
+        self.0.made.0.send(socket).await.map_err(|error| error.to_string())
+    }
+
+    /// Waits for the next connection of [`Callbacks::call_back`].
+    pub(crate) async fn next_made(&self) -> Async<TcpStream> {
+        self.0.made.1.recv().await.expect("this value has the sender")
+    }
+
+    /// Sends `id` to `requests`, and waits for the connection. The caller limits the time.
+    pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, String> {
+        let (sender, socket) = smol::channel::bounded(1);
+        self.expected().insert(id, sender);
+        let _expecting = Expecting(self, id);
+        let gone = "the node cannot be called, and its own connection has ended";
+        requests.send(id).await.map_err(|_| gone)?;
+        Ok(socket.recv().await.map_err(|_| gone)?)
+    }
+
+    /// Passes an accepted connection that begins with `CALLBACK_GREETING` to the channel that waits for it.
+    pub(crate) async fn accept(&self, mut socket: Async<TcpStream>) -> io::Result<()> {
+        let mut greeting = [0; 1 + size_of::<CallbackId>()];
+        socket.read_exact(&mut greeting).await?;
+        let [_, id @ ..] = greeting;
+        let waiting = self.expected().remove(&id);
+        waiting.and_then(|channel| channel.try_send(socket).ok()).ok_or_else(|| io::Error::other("this node expects no such callback"))
+    }
+
+    fn expected(&self) -> MutexGuard<'_, BTreeMap<CallbackId, Sender<Async<TcpStream>>>> {
+        self.0.expected.lock().expect("no code that holds this lock can panic")
+    }
+}
+
+/// Removes a request when its channel no longer waits.
+struct Expecting<'a>(&'a Callbacks, CallbackId);
+
+impl Drop for Expecting<'_> {
+    fn drop(&mut self) {
+        self.0.expected().remove(&self.1);
+    }
+}
