@@ -1,5 +1,5 @@
-//! Kills everything on a node at the same moment, and measures how long its services cannot be called. The nodes run containers, so the
-//! test needs root.
+//! Kills everything on a node at the same moment, or cuts the node off, and measures how long its services cannot be called. The nodes run
+//! containers, so the test needs root.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -7,24 +7,27 @@ mod common;
 mod tasks;
 
 use common::{Project, image::archive, kill_together, rounds, wait_until};
-use std::{fs, time::Duration};
+use std::{fs, process::Command, time::Duration};
 
 const SOON: Duration = Duration::from_secs(20);
 /// For how many seconds new connections to a service may fail. The service `two` has two copies, `one` has only one.
 const PROMISED: [(&str, f64); 2] = [("two", 3.0), ("one", 15.0)];
+/// Seconds until the connections to a silent node are reset.
+const RESET_WITHIN: f64 = 16.0;
 /// A busy machine may need this many times as long. The measured times are printed.
 const SLOWER: f64 = 4.0;
 
 /// `caller` notes each call of the two services with its time. The time is that since the start of the machine, because busybox has no
-/// other exact clock.
+/// other exact clock. It also keeps an idle connection to `one`, and notes when that ends.
 const SERVICES: &str = r#"
   const server = { image: "app", stop: { signal: "SIGKILL" }, health: { grace: "100ms" }, place: { avoid: ["caller"] } };
   cluster.service("two", { ...server, replicas: 2 });
   cluster.service("one", server);
-  const call = "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | /busybox nc -w 5 $name 80 | /busybox grep -q page";
+  const call = "printf 'GET / HTTP/1.0\\r\\n\\r\\n' | /busybox nc -w 30 $name 80 | /busybox grep -q page";
   const forever = `while :; do ${call} && file=$name || file=$name.failed; read -r now _ </proc/uptime; echo $now >>/$file; /busybox usleep 20000; done`;
+  const idle = "/busybox mkfifo /silent; while :; do /busybox nc one 80 <>/silent; read -r now _ </proc/uptime; echo $now >>/idle.ended; /busybox usleep 200000; done";
   cluster.service("caller", { image: "app", stop: { signal: "SIGKILL" }, links: ["one", "two"], place: { avoid: ["one", "two"] },
-    command: ["/busybox", "sh", "-c", `for name in one two; do (${forever}) & done; wait`] });
+    command: ["/busybox", "sh", "-c", `for name in one two; do (${forever}) & done; ${idle}`] });
 "#;
 
 fn script(services: &str) -> String {
@@ -42,9 +45,18 @@ fn now() -> f64 {
 
 /// The times at which the caller has reached the service.
 fn calls(project: &Project, service: &str) -> Vec<f64> {
-    let caller = project.tasks("caller").pop().map_or(0, |task| task.pid);
-    let text = fs::read_to_string(format!("/proc/{caller}/root/{service}")).unwrap_or_default();
+    times(project.tasks("caller").pop().map_or(0, |task| task.pid), service)
+}
+
+/// The times in a file of the process `caller`.
+fn times(caller: u32, file: &str) -> Vec<f64> {
+    let text = fs::read_to_string(format!("/proc/{caller}/root/{file}")).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+/// The most seconds between two successful calls of the service, of which the second one is after `since`.
+fn longest_gap(caller: u32, service: &str, since: f64) -> f64 {
+    times(caller, service).windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max)
 }
 
 /// Waits until the caller has a node of its own, and the copies of the other services run on two others. Starting services again lets the
@@ -82,6 +94,7 @@ fn services_are_soon_back_after_their_node_was_killed() {
     for _ in 0..rounds(2) {
         spread(&project);
         let address = project.tasks("one")[0].address.clone();
+        let caller = project.tasks("caller")[0].pid;
         let program = project.instance_at(&address).join("discod");
         let away = program.with_extension("away");
         // Without its program, the node stays dead until the end of the round.
@@ -91,8 +104,7 @@ fn services_are_soon_back_after_their_node_was_killed() {
         for (service, promised) in PROMISED {
             let reached = || calls(&project, service).last().is_some_and(|last| *last > killed + 1.0);
             wait_until(SOON, &format!("the caller to reach `{service}` again"), reached, || project.tell());
-            let all = calls(&project, service);
-            let longest = all.windows(2).filter(|pair| pair[1] > killed).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max);
+            let longest = longest_gap(caller, service, killed);
             println!("killed node: `{service}` was not reached for {longest:.2} s");
             assert!(longest < promised * SLOWER, "`{service}` was not reached for {longest} s");
         }
@@ -103,5 +115,59 @@ fn services_are_soon_back_after_their_node_was_killed() {
         fs::rename(&away, &program).expect("the instance has its own program");
         project.wait_for_managers(3, SOON);
     }
+    a_silent_node_costs_no_new_connection(&project);
     project.ok(&["destroy", "--yes"]);
+}
+
+/// Unlike a killed node, one whose cable is pulled refuses nothing. So other nodes notice it only by their time limits.
+fn a_silent_node_costs_no_new_connection(project: &Project) {
+    spread(project);
+    let address = project.tasks("one")[0].address.clone();
+    let caller = project.tasks("caller")[0].pid;
+    let after = |file: &str, time: f64| times(caller, file).into_iter().find(|noted| *noted > time).map(|noted| noted - time);
+    // By now, the idle connection that `spread` has ended is open again.
+    let spread_at = now();
+    wait_until(SOON, "a second of calls", || after("one", spread_at + 1.0).is_some(), || project.tell());
+    let cut_at = now();
+    let cable = PulledCable::of(&address, project.processes_of(&address));
+    wait_until(SOON, "the idle connection to end", || after("idle.ended", cut_at).is_some(), String::new);
+    wait_until(SOON, "the caller to reach `two` again", || after("two", cut_at + 1.0).is_some(), String::new);
+    let (reset, failed) = (after("idle.ended", cut_at).expect("it has ended"), after("two.failed", cut_at));
+    println!(
+        "silent node: an idle connection ended after {reset:.2} s; `two` was not reached for {:.2} s",
+        longest_gap(caller, "two", cut_at)
+    );
+    // The server itself ends an idle connection after 60 s.
+    assert!(reset < 2.0 * RESET_WITHIN, "the idle connection ended only after {reset} s");
+    assert_eq!(failed, None, "seconds after the cut at which a connection to `two` failed");
+    drop(cable);
+    project.wait_for_managers(3, SOON);
+}
+
+/// While this value exists, no packet reaches the node, and its processes are stopped, so that they send none either.
+struct PulledCable {
+    table: String,
+    processes: Vec<u32>,
+}
+
+impl PulledCable {
+    fn of(address: &str, processes: Vec<u32>) -> PulledCable {
+        let cable = PulledCable { table: format!("table ip cable{}", std::process::id()), processes };
+        let rules = format!("{} {{ chain input {{ type filter hook input priority 0; ip daddr {address} drop; }}; }}", cable.table);
+        assert!(Command::new("nft").arg(rules).status().is_ok_and(|end| end.success()), "this test needs the package nftables");
+        cable.signal("-STOP");
+        cable
+    }
+
+    /// A process that has ended since is no reason to fail.
+    fn signal(&self, name: &str) {
+        let _ = Command::new("sh").args(["-c", "kill $0 $@", name]).args(self.processes.iter().map(u32::to_string)).status();
+    }
+}
+
+impl Drop for PulledCable {
+    fn drop(&mut self) {
+        let _ = Command::new("nft").arg(format!("delete {}", self.table)).status();
+        self.signal("-CONT");
+    }
 }

@@ -11,7 +11,7 @@ use serde_json::json;
 use std::{
     fs,
     io::{BufRead as _, BufReader, Read as _, Write as _},
-    net::TcpStream,
+    net::{TcpListener, TcpStream},
     path::{Path, PathBuf},
     process::{Command, Stdio},
     time::Duration,
@@ -70,15 +70,20 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     declare(&project, "");
     project.ok(&["bootstrap", "--yes"]);
     project.ok(&["image", "push", "box", &archive(folder.path()).display().to_string()]);
+    let outside = TcpListener::bind("127.0.0.1:0").expect("a free port");
+    let external = outside.local_addr().expect("it is bound");
+    std::thread::spawn(move || outside.incoming().flatten().for_each(|mut caller| drop(caller.write_all(b"outside\n"))));
     // The server begins to listen after a moment, on a port that it does not declare. The callers listen on the same port themselves.
     declare(
         &project,
-        "const stop = { signal: 'SIGKILL' };
+        &"const stop = { signal: 'SIGKILL' };
+         cluster.service('mail', { external: 'EXTERNAL' });
          cluster.service('db', { image: 'box', stop, command: ['sh', '-c', 'sleep 1; echo data >/index.html; exec httpd -f -p 5432 -h /'] });
          cluster.service('page', { image: 'box', stop, ports: [{ port: 80, public: 8099 }],
             command: ['sh', '-c', 'echo page >/index.html; exec httpd -f -p 80 -h /'] });
-         cluster.service('web', { image: 'box', stop, replicas: 'every-node', links: { 'db': 'db', 'other.name': 'db' },
-            command: ['sh', '-c', 'echo own >/index.html; exec httpd -f -p 5432 -h /'] });",
+         cluster.service('web', { image: 'box', stop, replicas: 'every-node', links: { 'db': 'db', 'other.name': 'db', mail: 'mail' },
+            command: ['sh', '-c', 'echo own >/index.html; exec httpd -f -p 5432 -h /'] });"
+            .replace("EXTERNAL", &external.to_string()),
     );
     project.ok(&["apply", "--yes"]);
     let tasks = project.status().expect("the cluster answers");
@@ -92,6 +97,8 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
         wait_until(SOON, &format!("{caller} to reach db"), || get("db").ends_with("data\n"), || project.tell());
         assert!(get("other.name").ends_with("data\n"), "a link may have another name than its service");
         assert!(get("127.0.0.1").ends_with("own\n"), "the caller's own program still has the port");
+        let mail = run(&format!("nc -w 5 mail {} </dev/null", external.port()));
+        assert_eq!(text(&mail.stdout), "outside\n", "a link may lead out of the cluster");
         assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "nothing listens on this port");
         // A killed task starts again in a new network.
         kill(project.task_pids("web")[caller]);

@@ -9,6 +9,7 @@ use super::{
 };
 use crate::model::{
     codec,
+    ids::NodeId,
     link::{Endpoint, Target},
     task::TaskNumber,
 };
@@ -96,15 +97,15 @@ pub async fn find_way(
         let open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
         let has_task = !open.is_empty();
         let mut last = io::Error::new(ErrorKind::ConnectionRefused, format!("no task of {target} listens on port {port}"));
-        let mut open = in_order(open, shared.turn.get(), |endpoint| shared.is_avoided(endpoint.node));
-        open.sort_by_key(|endpoint| shared.is_avoided(endpoint.node) || wanted.is_some_and(|wanted| endpoint.task != wanted));
-        for endpoint in open {
+        let mut left = in_order(open, shared.turn.get());
+        while let Some(endpoint) = take_next(&mut left, wanted, |node| shared.is_avoided(node)) {
             shared.turn.set(shared.turn.get().wrapping_add(1));
             let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port };
+            let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
             let way = if endpoint.node == setting.node {
                 exit::connect(shared, &open).await.map(Way::Socket)
             } else {
-                over_carrier(shared, endpoint, &open).await.map(Way::Carrier)
+                over_carrier(shared, endpoint, &open, has_choice).await.map(Way::Carrier)
             };
             match way {
                 Ok(way) => return Ok((Some(endpoint.task), way)),
@@ -126,22 +127,30 @@ pub async fn find_way(
     }
 }
 
-/// Each connection begins with the next task, so that the tasks get equal numbers. Tasks on nodes that have just failed come last.
-fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize, is_avoided: impl Fn(&Endpoint) -> bool) -> Vec<&Endpoint> {
+/// Each connection begins with the next task, so that the tasks get equal numbers.
+fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize) -> Vec<&Endpoint> {
     if !endpoints.is_empty() {
         let first = turn % endpoints.len();
         endpoints.rotate_left(first);
     }
-    endpoints.sort_by_key(|endpoint| is_avoided(endpoint));
     endpoints
 }
 
-async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open) -> io::Result<Rc<Carrier>> {
+/// Removes and returns the task to try next. Tasks on nodes that have just failed come last, also if the node failed for this connection.
+fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_avoided: impl Fn(NodeId) -> bool) -> Option<&'a Endpoint> {
+    let next = (0..left.len()).min_by_key(|place| (is_avoided(left[*place].node), Some(left[*place].task) != wanted))?;
+    Some(left.remove(next))
+}
+
+/// `has_choice`: a task on another node can take the connection.
+async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
     // Kept carriers may have broken since. Then a new one shows whether the node is reachable.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
             Ok(()) => return Ok(carrier),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
+            Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => return Err(error),
+            Err(error) if error.kind() == ErrorKind::TimedOut => break,
             Err(_) => {}
         }
     }
@@ -159,7 +168,12 @@ async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open) -> io::
 /// `ConnectionRefused`: the other node has answered, and its text says why there is no connection.
 async fn ask(shared: &Shared, carrier: &Carrier, open: &Open) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Open, &codec::encode(open)).await?;
-    match within(OPENED, carrier.next(&shared.buffers)).await? {
+    let answer = within(OPENED, carrier.next(&shared.buffers)).await;
+    if answer.as_ref().is_err_and(|error| error.kind() == ErrorKind::TimedOut) {
+        shared.close_kept(carrier.node);
+        shared.avoid(carrier.node);
+    }
+    match answer? {
         (Kind::Opened, _) => Ok(()),
         (Kind::Refused, why) => Err(io::Error::new(ErrorKind::ConnectionRefused, String::from_utf8_lossy(&why).into_owned())),
         _ => Err(ErrorKind::InvalidData.into()),
@@ -169,7 +183,6 @@ async fn ask(shared: &Shared, carrier: &Carrier, open: &Open) -> io::Result<()> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::{ids::NodeId, task::TaskNumber};
     use std::collections::BTreeMap;
 
     #[test]
@@ -182,12 +195,13 @@ mod tests {
             own_network: true,
         };
         let all = [endpoint(1, 1), endpoint(2, 2), endpoint(3, 3)];
-        let order = |turn, avoided: u64| {
-            let ordered = in_order(all.iter().collect(), turn, |endpoint| endpoint.node == NodeId(avoided));
-            ordered.iter().map(|endpoint| endpoint.task.0).collect::<Vec<_>>()
+        let order = |turn, wanted: u64, avoided: u64| {
+            let mut left = in_order(all.iter().collect(), turn);
+            let ordered = std::iter::from_fn(|| take_next(&mut left, Some(TaskNumber(wanted)), |node| node == NodeId(avoided)));
+            ordered.map(|endpoint| endpoint.task.0).collect::<Vec<_>>()
         };
-        assert_eq!([order(0, 0), order(1, 0), order(5, 0)], [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
-        assert_eq!(order(1, 2), vec![3, 1, 2]);
-        assert!(in_order(Vec::new(), 7, |_| false).is_empty());
+        assert_eq!([order(0, 0, 0), order(1, 0, 0), order(5, 0, 0)], [vec![1, 2, 3], vec![2, 3, 1], vec![3, 1, 2]]);
+        assert_eq!([order(1, 0, 2), order(0, 3, 0), order(0, 2, 2)], [vec![3, 1, 2], vec![3, 1, 2], vec![1, 3, 2]]);
+        assert!(in_order(Vec::new(), 7).is_empty());
     }
 }

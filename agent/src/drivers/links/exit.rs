@@ -22,6 +22,7 @@ use smol::Async;
 use std::{
     io::{self, ErrorKind},
     net::{IpAddr, SocketAddr, TcpStream},
+    os::fd::OwnedFd,
     rc::Rc,
     time::Duration,
 };
@@ -86,7 +87,7 @@ fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
     declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
 }
 
-/// Connects to a task of this node. The task never sees a loopback address as the caller's: many databases accept these without a password.
+/// Connects to a task of this node. The task does not see 127.0.0.1 as the caller's address: many databases accept that without a password.
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
@@ -109,15 +110,28 @@ pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     } else {
         port
     };
-    dial(&format!("{}:{port}", setting.host)).await
+    match setting.host.parse() {
+        Ok(host) if IpAddr::is_loopback(&host) => within(CONNECT, dial_from_own_address(SocketAddr::new(host, port))).await,
+        _ => dial(&format!("{}:{port}", setting.host)).await,
+    }
+}
+
+/// Connects to a node that has a loopback address, as those of the provider `local` have. The kernel would choose 127.0.0.1 as the source.
+async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }
 
 /// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. Then the packets
 /// must not leave the node through a gateway: another machine may have the same address.
 async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
+    dial_with(address, |socket| syscall::avoid_gateways(socket)).await
+}
+
+/// `prepare` gets the socket before it connects.
+async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<Async<TcpStream>> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
-    syscall::avoid_gateways(&socket)?;
+    prepare(&socket)?;
     match net::connect(&socket, &address) {
         Ok(()) | Err(Errno::INPROGRESS) => {}
         Err(error) => return Err(error.into()),
@@ -148,6 +162,14 @@ mod tests {
         let elsewhere = "203.0.113.9:80".parse().expect("an address");
         let refused = block_on(dial_container(elsewhere)).expect_err("no interface of this machine has this network");
         assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
+    }
+
+    #[test]
+    fn a_task_on_a_node_with_a_loopback_address_sees_that_address() {
+        let task = TcpListener::bind("127.9.8.7:0").expect("a free port");
+        let own = task.local_addr().expect("it is bound");
+        let _connection = block_on(dial_from_own_address(own)).expect("the task listens");
+        assert_eq!(task.accept().expect("a connection waits").1.ip(), own.ip());
     }
 
     #[test]

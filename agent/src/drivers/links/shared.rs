@@ -138,6 +138,11 @@ impl Shared {
         });
     }
 
+    /// Closes the unused carriers to a node that does not answer. Each of them would delay a connection until its time limit.
+    pub fn close_kept(&self, node: NodeId) {
+        self.kept.borrow_mut().remove(&node);
+    }
+
     pub fn avoid(&self, node: NodeId) {
         let mut avoided = self.avoided.borrow_mut();
         avoided.retain(|_, since| since.elapsed() < AVOIDED);
