@@ -123,6 +123,10 @@ enum RunError {
     Ended(String),
 }
 
+/// The way out if the data dir is damaged. An older copy of a manager's store lacks votes and writes that the node has acknowledged.
+const JOIN_AGAIN: &str = "do not put an older copy of the store back, because the cluster could lose writes. Move the data dir aside, remove \
+                          this node with `disco node rm`, and let it join again with an empty data dir";
+
 impl RunError {
     fn hint(&self) -> Option<String> {
         match self {
@@ -130,9 +134,7 @@ impl RunError {
             RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or give this one another --data-dir".into()),
             RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
             RunError::Origin(OriginError::Store(StoreError::Unexpected { .. }))
-            | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
-                Some("restore identity.toml from a copy, or give this node another --data-dir".into())
-            }
+            | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => Some(JOIN_AGAIN.into()),
             RunError::Join(JoinError::Refused { .. } | JoinError::OtherCluster { .. }) => {
                 Some("make a new token with `disco token create` and set it as `token`".into())
             }
@@ -140,9 +142,7 @@ impl RunError {
             | RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
-            | RunError::Mixed { .. } => {
-                Some("restore the file from a copy. If there is no copy, remove this node with `disco node rm`, and let it join again with an empty data dir".into())
-            }
+            | RunError::Mixed { .. } => Some(JOIN_AGAIN.into()),
             _ => None,
         }
     }

@@ -7,7 +7,7 @@ use std::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum StoreError {
-    #[error("the store {} is missing, but this node has an identity: restore the file, or remove the node from the cluster and its data dir and join again", path.display())]
+    #[error("the store {} is missing, but this node has an identity", path.display())]
     Missing { path: PathBuf },
     #[error("the store {} contains data, but this node has no identity.toml", path.display())]
     Unexpected { path: PathBuf },
