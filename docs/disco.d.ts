@@ -228,7 +228,8 @@ interface ServiceSpec {
   /** default 1 */
   replicas?: number | "every-node";
   /** `port` is the name of a port. The node chooses a free port for it, which the task finds in DISCO_PORT_<port> (the first one also in PORT).
-   *  TaskStatus.ports maps each `port` to the chosen one. `public` is a fixed port of the node: then an update stops the old task first. */
+   *  TaskStatus.ports maps each `port` to the chosen one. `public` is a fixed port of the node. With `image` and TCP, an update then starts the
+   *  new task on another node first, if one is free. Otherwise it stops the old task first. */
   ports?: (number | { port: number; public?: number; protocol?: "tcp" | "udp" })[];
   memory?: Size;
   /** cores: 0.5, 2 */

@@ -282,11 +282,18 @@ impl ServiceSpec {
         })
     }
 
-    /// Whether two copies can run on one node at the same time, so that an update may start the new one first.
+    /// Whether two copies can run on one node at the same time.
     pub fn may_overlap(&self) -> bool {
+        !self.has_public_port() && self.may_start_first()
+    }
+
+    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports needs another node for this:
+    /// each node leads to these ports, wherever the copy runs.
+    pub fn may_start_first(&self) -> bool {
         // A program in the node's network opens its ports there.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
-        !self.has_public_port() && !uses_node_network && self.data().next().is_none()
+        let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
+        !self.ports.iter().any(needs_its_node) && !uses_node_network && self.data().next().is_none()
     }
 
     /// The spec of the task that `disco run` makes: with the same environment, files, volumes and links. The task's first process only

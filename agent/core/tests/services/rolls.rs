@@ -110,6 +110,30 @@ fn a_fixed_port_is_freed_before_the_new_copy_takes_it() {
 }
 
 #[test]
+fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() {
+    // How many copies run at least during the update.
+    for (copies, udp, fewest) in [(1, false, 1), (2, false, 2), (3, false, 2), (1, true, 0)] {
+        let on_port = |program: &str| {
+            let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
+            ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(80), udp }], ..spec(program, copies) }
+        };
+        let mut cluster = running(on_port("a"));
+        cluster.set("web", on_port("b"));
+        let mut up = Vec::new();
+        for _ in 0..30 {
+            cluster.plan();
+            up.push(cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count());
+            for node in [1, 2, 3] {
+                let holders = cluster.state.tasks.values().filter(|t| t.node == NodeId(node) && !t.seen.state.ended()).count();
+                assert!(holders <= 1, "two tasks want the port of n{node}");
+            }
+            cluster.run_orders();
+        }
+        assert_eq!((up.iter().min(), count(&cluster, "b")), (Some(&fewest), copies as usize), "{copies} copies, UDP: {udp}");
+    }
+}
+
+#[test]
 fn a_port_of_a_removed_service_is_free_once_its_tasks_have_ended() {
     let on_port = |program: &str| ServiceSpec { ports: vec![PortSpec { port: 80, public: Some(80), udp: false }], ..spec(program, 3) };
     let mut cluster = running(on_port("a"));

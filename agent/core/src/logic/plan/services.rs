@@ -203,7 +203,8 @@ impl<'a> ServicePlan<'a> {
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
         let target = if stopped { older.or(service.last_completed).filter(|v| service.specs.contains_key(v)) } else { None };
         let target = target.unwrap_or(service.version);
-        let (start_first, desired) = (service.spec().update.start_first && service.spec().may_overlap(), state.desired(service) as usize);
+        let (start_first, desired) =
+            (service.spec().update.start_first && service.spec().may_start_first(), state.desired(service) as usize);
         let mut look =
             ServicePlan { input, service, target, stays: vec![], leaves: vec![], commands: vec![], unplaced: vec![], desired, start_first };
         // The free capacity that is left when the tasks that must move have their new places.
@@ -357,7 +358,8 @@ impl<'a> ServicePlan<'a> {
                 new += usize::from(placed);
             }
         }
-        if !self.start_first || (!placed && !self.fits_soon(room, None)) {
+        // The tasks that this plan stops make room, too. The next plan sees how much.
+        if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
         }
     }
