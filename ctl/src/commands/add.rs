@@ -90,6 +90,10 @@ impl Addition {
             let import = format!("import {name} from \"./{file}\";");
             return Ok(Addition { stack, name, import, module: None });
         }
+        for network in stack.networks.keys() {
+            let network = plain(network);
+            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name these in `links`"));
+        }
         let module = format!("{}.js", stack.name);
         let text = format!("// The services of {file}.\nexport function {name}(cluster) {{\n{}}}\n", script::declarations(&stack));
         let import = format!("import {{ {name} }} from \"./{module}\";");
