@@ -325,6 +325,10 @@ fn commands_that_watch_the_cluster_print_each_change() {
         ok(&project, &format!("kv set k {value}"));
         assert_eq!(values.until(value), value);
     }
+    let file = project.dir().join("value");
+    fs::write(&file, "three").expect("the disk works");
+    let set = project.command(&["kv", "set", "k", "-"]).stdin(fs::File::open(&file).expect("it was just written")).status();
+    assert!(set.is_ok_and(|end| end.success()) && values.until("three") == "three", "`-` must read the value from standard input");
     ok(&project, "scale 2");
     events.until("\"name\":\"node.joined\"");
     screens.until("2 of 2 nodes ready");

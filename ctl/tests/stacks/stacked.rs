@@ -12,6 +12,12 @@ pub fn blog_finds_its_database_again(stacks: &Stacks) {
     stacks.all_contain(8082, "/", "My site");
     // Only the services of this stack can use the name `db`.
     stacks.fails("vault-vault", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
+    // Neither the container's own address nor a port of a node leads to it.
+    let address = stacks.output("blog-db", "busybox ip -4 -o address show scope global | busybox awk '{ print $4 }' | busybox cut -d/ -f1");
+    let connect = format!("socat -u OPEN:/dev/null TCP4:{address}:3306,connect-timeout=2");
+    stacks.output("blog-db", &connect);
+    stacks.fails("vault-vault", &connect);
+    assert!(stacks.addresses.iter().all(|node| std::net::TcpStream::connect((node.as_str(), 3306)).is_err()));
     let (site, node) = (stacks.pids("blog-site"), stacks.project.tasks("blog-db")[0].node.clone());
     stacks.pids("blog-db").into_iter().for_each(kill);
     stacks.all_contain(8082, "/", "My site");
@@ -72,6 +78,8 @@ pub fn files_are_shared(stacks: &Stacks) {
         "",
         "the cache has no volume"
     );
+    let volumes = stacks.project.ok(&["volume", "ls"]);
+    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume binds the cache to a node: {volumes}");
     // The proxy is in the network `front`. Of this stack, only `cloud` is in that network, too.
     assert!(stacks.output("gateway-proxy", ". /stand-in/http.sh; get cloud:80 /").contains("files of admin"));
     stacks.fails("gateway-proxy", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");

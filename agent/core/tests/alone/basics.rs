@@ -1,6 +1,6 @@
 //! Tests reads, writes, joins and restarts on a cluster of one node, without services.
 
-use crate::world::{World, config};
+use crate::world::{World, config, spec};
 use disco_core::logic::replica::Replica;
 use disco_core::model::{
     authority::{CertificateStatus, NextKeys},
@@ -162,4 +162,14 @@ fn a_full_disk_is_a_problem_until_it_has_room_again() {
         let problems = world.status(Query::Status).problems;
         assert_eq!(problems.iter().any(|text| text.contains("is almost full")), free.is_some(), "{problems:?}");
     }
+}
+
+#[test]
+fn the_status_names_a_slow_disk() {
+    let mut world = World::new();
+    let is_named = |world: &mut World| world.status(Query::Status).notes.iter().any(|text| text.contains("takes 1.0 s for a write"));
+    assert!(!is_named(&mut world));
+    world.write_ms = 1_000;
+    world.set("web", spec("a", 1));
+    assert!(is_named(&mut world), "{:?}", world.status(Query::Status).notes);
 }

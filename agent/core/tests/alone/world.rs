@@ -27,6 +27,8 @@ pub struct World {
     pub replica: Replica,
     pub now: Now,
     pub disk: Restored,
+    /// How long the disk takes for a write.
+    pub write_ms: u64,
     pub answers: BTreeMap<u64, Answer>,
     pub asked: u64,
     /// All running tasks, including those that the daemon has not found yet.
@@ -108,6 +110,7 @@ impl World {
             replica,
             now,
             disk,
+            write_ms: 0,
             answers: BTreeMap::new(),
             asked: 0,
             running,
@@ -158,6 +161,7 @@ impl World {
             match effect {
                 Effect::Persist { number, batch } => {
                     self.write(batch);
+                    self.now = Now { mono: self.now.mono + self.write_ms, wall: self.now.wall + self.write_ms };
                     self.replica.handle(Input::Persisted { number }, self.now);
                 }
                 Effect::Reply { ticket, answer } => {

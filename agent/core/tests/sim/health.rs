@@ -60,7 +60,7 @@ pub struct Truth {
 const PLAN_IS_LATE_MS: u64 = 5_000;
 
 /// Lets some declared services have checks, and one wait for another.
-pub fn declare(declaration: &mut Declaration, waits: bool) {
+pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant>) {
     for name in CHECKED {
         if let Some(spec) = declaration.services.get_mut(name) {
             let check = Some(Check::Tcp(80));
@@ -77,7 +77,8 @@ pub fn declare(declaration: &mut Declaration, waits: bool) {
     (awaited.memory, awaited.cpus_milli) = (None, None);
     awaited.container.iter_mut().for_each(|container| container.mounts.clear());
     if let Some(spec) = declaration.services.get_mut(CHECKED[0]) {
-        spec.after = Some(BTreeMap::from([(CHECKED[1].into(), Milestone::Healthy)]));
+        let milestone = if mutant == Some(Mutant::GateOpensAtStart) { Milestone::Started } else { Milestone::Healthy };
+        spec.after = Some(BTreeMap::from([(CHECKED[1].into(), milestone)]));
     }
 }
 

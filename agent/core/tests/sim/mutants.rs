@@ -120,6 +120,8 @@ mutants! {
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
+    // A service that must wait until another one is healthy waits only until that one has started.
+    GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // An older runtime does not check the tasks, so they count as running after their grace.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
     // The process for links keeps the tasks of its earlier tables, so connections lead to tasks that have ended.

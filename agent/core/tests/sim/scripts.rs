@@ -156,7 +156,7 @@ impl World {
                         crate::service_links::declare(&mut declared);
                     }
                     if self.options.health {
-                        crate::health::declare(&mut declared, self.options.waits);
+                        crate::health::declare(&mut declared, self.options.waits, self.mutant);
                     }
                     ScriptReport { declared: Some(declared), registrations: registrations(), ..ScriptReport::default() }
                 }
