@@ -125,9 +125,9 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     let address = project.tasks("one")[0].address.clone();
     let caller = project.tasks("caller")[0].pid;
     let after = |file: &str, time: f64| times(caller, file).into_iter().find(|noted| *noted > time).map(|noted| noted - time);
-    // By now, the idle connection that `spread` has ended is open again.
     let spread_at = now();
-    wait_until(SOON, "a second of calls", || after("one", spread_at + 1.0).is_some(), || project.tell());
+    let is_open = || after("one", spread_at + 1.0).is_some() && after("idle.ended", now() - 1.0).is_none();
+    wait_until(SOON, "the idle connection to be open for a second", is_open, || project.tell());
     let cut_at = now();
     let cable = PulledCable::of(&address, project.processes_of(&address));
     wait_until(SOON, "the idle connection to end", || after("idle.ended", cut_at).is_some(), String::new);

@@ -92,6 +92,15 @@ impl TaskSupervisor {
         self.entries.values().all(|entry| !entry.runs())
     }
 
+    /// Whether a task of the service must run here, and does not have its image yet.
+    pub fn awaits_image(&self, service: &str) -> bool {
+        let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
+        self.orders.values().filter(is_new_container).any(|order| {
+            let phase = self.entries.get(&order.number).map(|entry| &entry.phase);
+            matches!(phase, None | Some(Phase::Waiting { has_image: false, .. } | Phase::Fetching { .. }))
+        })
+    }
+
     /// The runtime has reported everything that was on disk.
     pub fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
         self.found = true;

@@ -1,12 +1,17 @@
-//! Tests pushed images on a cluster of one node: the node keeps them, and calls of its script name them.
+//! Tests images on one node: it keeps pushed ones, calls of its script name them, and its public ports work while it fetches one.
 
 use crate::world::World;
 use disco_core::model::{
     command::Command,
-    container::Image,
+    container::{ContainerSpec, Image},
     digest::Digest,
-    query::{Answer, ImageSources, Op, Principal, Query, Request},
+    ids::NodeId,
+    io::{Effect, Input},
+    link::{LinkTable, PublishedPort},
+    query::{Answer, ImageSources, Op, Peer, Principal, Query, Request},
     script::KnownImages,
+    service::{PortSpec, ServiceSpec},
+    task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder},
 };
 use std::collections::BTreeMap;
 
@@ -37,4 +42,35 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
     world.advance(3_000);
     world.ask(Principal::Admin, Op::Command(Command::ImageRemove("app:latest".into())));
     assert_eq!(world.images, []);
+}
+
+#[test]
+fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
+    let mut worker = World::new().without_cluster();
+    // Returns the new number of public ports, if it has changed, and whether a task starts after that.
+    let mut handle = |input| {
+        worker.replica.handle(input, worker.now);
+        std::iter::from_fn(|| worker.replica.poll_effect()).fold((None, false), |(ports, starts), effect| match effect {
+            Effect::Links(table) => (Some(table.published.len()), false),
+            Effect::Task(TaskCall::Start { .. }) => (ports, true),
+            _ => (ports, starts),
+        })
+    };
+    let answered = |orders| {
+        let managers = vec![Peer { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] }];
+        let leader = Some((NodeId(2), "127.0.0.1:2".into()));
+        Input::ReportAnswered { leader, managers, removed: vec![], orders, authorities: Default::default(), leave_seat: None }
+    };
+    let published = vec![PublishedPort { public: 8080, target: "web".into(), port: 80 }];
+    let links = Box::new(LinkTable { published, ..LinkTable::default() });
+    assert_eq!(handle(answered(Orders { index: 100, links, ..Orders::default() })), (Some(1), false));
+
+    let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
+    let spec = ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }], ..ServiceSpec::default() };
+    let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
+    let order = TaskOrder { number, service, version: 1, wanted: true, spec, hold: None, user: None, volumes, link_ports, drains: false };
+    let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };
+    assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);
+    assert_eq!(handle(Input::Task { number, event: TaskEvent::Fetched }), (Some(0), true));
+    assert_eq!(handle(answered(orders(103))), (None, false));
 }

@@ -150,7 +150,6 @@ async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_cho
             Ok(()) => return Ok(carrier),
             Err(error) if error.kind() == ErrorKind::ConnectionRefused => return Err(error),
             Err(error) if error.kind() == ErrorKind::TimedOut && has_choice => return Err(error),
-            Err(error) if error.kind() == ErrorKind::TimedOut => break,
             Err(_) => {}
         }
     }

@@ -16,8 +16,8 @@ use crate::{
         command::Command,
         ingress::IngressTable,
         io::{Effect, Level},
-        link::LinkTable,
-        task::{Orders, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
+        link::{LinkTable, PublishedPort},
+        task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
     },
 };
 
@@ -147,6 +147,7 @@ impl Replica {
             return;
         }
         let calls = self.tasks.supervisor.poll(self.now.mono);
+        calls.iter().for_each(|call| self.free_ports_for(call));
         self.effects.extend(calls.into_iter().map(Effect::Task));
         if self.own_news().is_some() {
             self.plan_soon();
@@ -186,12 +187,33 @@ impl Replica {
             self.tasks.assigned = Some(digest);
             self.effects.push_back(Effect::Assignment(orders.clone()));
         }
-        self.set_links(*orders.links);
-        self.set_ingress(*orders.ingress);
         self.tasks.supervisor.set_trusted(true);
         self.tasks.supervisor.set_secrets(orders.secrets);
         self.tasks.supervisor.set_next_images(orders.next_images);
         self.tasks.supervisor.set_orders(orders.tasks);
+        self.set_links(self.with_ports_of_awaited_images(*orders.links));
+        self.set_ingress(*orders.ingress);
+    }
+
+    /// The leader takes a public port out of the table as soon as it places a task of the service here. But an image may take minutes to
+    /// arrive. So an open port leads to the other tasks until this one starts (`free_ports_for`).
+    fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
+        for port in self.tasks.links.iter().flat_map(|before| &before.published) {
+            if self.tasks.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
+                links.published.push(port.clone());
+            }
+        }
+        links
+    }
+
+    /// Closes the public ports that a starting task needs.
+    fn free_ports_for(&mut self, call: &TaskCall) {
+        let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.tasks.links) else { return };
+        let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| !own.udp && own.public == Some(port.public));
+        if links.published.iter().any(is_needed) {
+            let published = links.published.iter().filter(|port| !is_needed(port)).cloned().collect();
+            self.set_links(LinkTable { published, ..links.clone() });
+        }
     }
 
     /// Uses the last stored orders if no manager has answered in time.
