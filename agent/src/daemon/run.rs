@@ -123,9 +123,9 @@ enum RunError {
     Ended(String),
 }
 
-/// The way out if the data dir is damaged. An older copy of a manager's store lacks votes and writes that the node has acknowledged.
-const JOIN_AGAIN: &str = "do not put an older copy of the store back, because the cluster could lose writes. Move the data dir aside, remove \
-                          this node with `disco node rm`, and let it join again with an empty data dir";
+/// The way out if the data dir is damaged.
+const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, and let \
+                          it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
 
 impl RunError {
     fn hint(&self) -> Option<String> {
@@ -134,15 +134,19 @@ impl RunError {
             RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or give this one another --data-dir".into()),
             RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
             RunError::Origin(OriginError::Store(StoreError::Unexpected { .. }))
-            | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => Some(JOIN_AGAIN.into()),
+            | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
+                Some(format!("put this node's identity.toml back. Or {JOIN_AGAIN}"))
+            }
             RunError::Join(JoinError::Refused { .. } | JoinError::OtherCluster { .. }) => {
                 Some("make a new token with `disco token create` and set it as `token`".into())
             }
-            RunError::Store(StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. })
-            | RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
+            RunError::Store(StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. }) => {
+                Some(format!("do not use an older copy of the store: the cluster could lose writes. Instead, {JOIN_AGAIN}"))
+            }
+            RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
-            | RunError::Mixed { .. } => Some(JOIN_AGAIN.into()),
+            | RunError::Mixed { .. } => Some(format!("put a copy of this one file back. Or {JOIN_AGAIN}")),
             _ => None,
         }
     }
