@@ -68,10 +68,14 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
         let socket = manager.data().join("control.sock");
         assert_eq!(until("a manager runs a program on n2", BOUND, || node_name_in(&socket, &task.id).ok()), "n2\n");
         let look = v1::ProgramRequest { node: n2.clone(), step: "look".into(), ..Default::default() };
-        let runs = common::ask(&socket, async |mut disco| disco.program(look).await).expect("an upgrade can ask n2");
-        assert!(runs.has_leader, "{runs:?}");
+        until("an upgrade can ask n2", BOUND, || common::ask(&socket, async |mut disco| disco.program(look.clone()).await).ok());
     }
-    assert_eq!(named(&first.until("a leader answers", |_| true), "n2").state, "unreachable");
+    first.until("n2 is still unreachable", |status| named(status, "n2").state == "unreachable");
+
+    // The key of a node that can be called is not enough to get the requests for that node.
+    let key = others[0].node_certificate();
+    let offer = async |spawner| first.channel(spawner, Some(&key)).peer_client().callbacks(v1::Done {}).await.err();
+    until("n3 is refused", BOUND, || common::block_on(offer).filter(|refused| refused.message().contains("needs no callbacks")));
 }
 
 /// Asks a task for the name of its node, as `disco exec` would.

@@ -109,6 +109,11 @@ impl Peer for PeerService {
 
     async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
+        // Otherwise a copy of a node's key would be enough to get the requests for that node, from any address.
+        let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
+        if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
+            return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));
+        }
         let requests = self.0.peers.callback_requests(from).map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
         let (api, (caller, _)) = (self.0.clone(), super::split_caller(request));
         Ok(Response::new(logs::while_allowed(Box::pin(requests), move || api.authorizer.node(&caller).map(drop))))

@@ -4,14 +4,17 @@
 //! (`proto::Callbacks`). Raft messages and the test of a node's port never use a callback, so the node stays `unreachable` and gets no vote.
 
 use super::Peers;
-use crate::{drivers::pki::Expected, model::ids::NodeId};
+use crate::{
+    drivers::{pki::Expected, wire::from_proto},
+    model::ids::NodeId,
+};
 use async_channel::{Receiver, Sender};
 use proto::{CallbackId, Callbacks, Channel, ChannelLimits, v1, with_timeout};
 use smol::Task;
 use std::{
     collections::BTreeMap,
     sync::{Mutex, MutexGuard},
-    time::Duration,
+    time::{Duration, Instant},
 };
 use tonic::Status;
 
@@ -19,6 +22,8 @@ use tonic::Status;
 const WAITING_MAX: usize = 8;
 /// The streams are idle most of the time. These pings notice a lost manager, and keep the connection in the router's table.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
+/// How long the streams stay open after a leader has last asked for them. A new leader needs some seconds to notice that it cannot call.
+const KEPT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
 pub(super) struct CallbackStreams {
@@ -27,6 +32,8 @@ pub(super) struct CallbackStreams {
     nodes: Mutex<BTreeMap<NodeId, Sender<CallbackId>>>,
     /// On a node that cannot be called: the managers and their addresses, each with the future that reads its stream.
     managers: Mutex<BTreeMap<(NodeId, String), Task<()>>>,
+    /// When a leader has last said that it cannot call this node.
+    asked: Mutex<Option<Instant>>,
 }
 
 impl Peers {
@@ -53,14 +60,24 @@ impl Peers {
         Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
     }
 
-    /// Keeps a stream open to exactly these managers. Each answer to a report calls this, so a broken stream is soon open again.
-    pub(super) fn offer_callbacks(&self, managers: Vec<(NodeId, String)>) {
+    /// Opens or closes the streams to the managers, as the leader's answer to a report says. So a broken stream is soon open again.
+    ///
+    /// `reports`: the channel to the leader. Its stream uses this channel, because the leader has room for only one connection of each node.
+    pub(super) fn offer_callbacks(&self, own: NodeId, leader: NodeId, reports: &Channel, reply: &v1::ReportReply) {
+        let mut asked = locked(&self.0.callbacks.asked);
+        *asked = if reply.calls_back { Some(Instant::now()) } else { asked.filter(|at| at.elapsed() < KEPT_FOR) };
+        let managers = asked.and_then(|_| from_proto::peers(reply.managers.clone()).ok()).unwrap_or_default();
+        let others = managers.into_iter().filter(|manager| manager.node != own).map(|manager| (manager.node, manager.address));
+        let managers: Vec<(NodeId, String)> = others.collect();
         let mut open = locked(&self.0.callbacks.managers);
         open.retain(|manager, reading| managers.contains(manager) && !reading.is_finished());
         for (manager, address) in managers {
             open.entry((manager, address.clone())).or_insert_with(|| {
                 let limits = ChannelLimits { ping_interval: PING_INTERVAL, ..ChannelLimits::default() };
-                let channel = Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(Expected::Node(manager)), limits);
+                let channel = match manager == leader {
+                    true => reports.clone(),
+                    false => Channel::tcp(self.0.spawner.clone(), address, (self.0.tls)(Expected::Node(manager)), limits),
+                };
                 let port = self.callbacks();
                 self.0.spawner.0.spawn(async move {
                     if let Err(status) = answer(&channel, &port).await {

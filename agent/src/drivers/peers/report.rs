@@ -10,7 +10,7 @@ use crate::{
         authority::Authorities,
         ids::NodeId,
         io::Input,
-        query::{LogFacts, ManagerAddress, Peer, Report},
+        query::{LogFacts, ManagerAddress, Report},
         report::DOUBLED,
         task::Orders,
     },
@@ -138,19 +138,15 @@ impl Peers {
 }
 
 async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Status> {
-    let mut client = peers.channel_to(visit).peer_client();
-    let reply = client.report(to_proto::report(report)).await?.into_inner();
+    let channel = peers.channel_to(visit);
+    let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
     if let Some(node) = visit.way.node {
         let mut log: LogFacts = from_proto::records("log", &reply.log)?;
         // An older build says nothing about its log. Only a leader names both the leader and the managers.
         let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.leads |= leads;
         if leads {
-            let managers = if reply.calls_back { from_proto::peers(reply.managers.clone())? } else { Vec::new() };
-            let others = managers.into_iter().filter(|manager| manager.node != report.node);
-            // The leader answers at this address, but perhaps not at the one that it advertises.
-            let address_of = |manager: Peer| if manager.node == node { visit.way.address.clone() } else { manager.address };
-            peers.offer_callbacks(others.map(|manager| (manager.node, address_of(manager))).collect());
+            peers.offer_callbacks(report.node, node, &channel, &reply);
         }
         peers.0.replica.report(Input::LogSeen(node, log));
     }

@@ -309,7 +309,7 @@ fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {
 fn with_reach(node: v1::Node, why: Option<&String>) -> v1::Node {
     let Some(why) = why else { return node };
     let state = if node.state == NodeState::Ready.as_str() { UNREACHABLE.to_owned() } else { node.state };
-    v1::Node { state, reason: why.clone(), ..node }
+    v1::Node { state, reason: why.clone(), cannot_be_called: true, ..node }
 }
 
 /// Converts a node's record. Managers are the nodes that vote; a learner still counts as a worker.
@@ -339,6 +339,7 @@ fn node(
         joined_ms: record.joined_ms,
         since_ms: record.since_ms,
         reason: record.reason,
+        cannot_be_called: false,
         preference: record.preference.map(|role| role.as_str().into()).unwrap_or_default(),
     }
 }

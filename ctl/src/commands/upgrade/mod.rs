@@ -42,11 +42,16 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &wish);
     let (mut steps, mut seen) = (Vec::new(), Vec::new());
+    // A node that cannot be called must not block the others: it may have an older release, which does not call back.
+    let mut skipped = Vec::new();
+    let mut skip = |node: &v1::Node, failure: Failure| {
+        progress.line(failure.in_one_line());
+        skipped.push(node.name.clone());
+    };
     for node in in_order(&status) {
         match look(&mut session.client, node, "").await {
             Ok(runs) => seen.push((node, runs)),
-            // An older release does not call the managers back.
-            Err(_) if node.state == UNREACHABLE => progress.line(format!("{} is not upgraded: {}", node.name, node.reason)),
+            Err(failure) if node.cannot_be_called => skip(node, failure),
             Err(failure) => return Err(failure),
         }
     }
@@ -88,16 +93,21 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     }
     let within = Duration::from_millis(wish.within_ms);
     let mut not_compared = None;
-    for (done, step) in steps.iter().enumerate() {
-        let replaced = replace(&mut session.client, &progress, &step.node, &step.target, within).await;
-        not_compared = replaced.map_err(|failure| match done {
-            0 => failure.hint("nothing else was changed"),
-            done => failure.hint(format!(
-                "{done} of {} nodes run the new program, and can keep it; `disco upgrade --back` returns them to the previous one",
-                steps.len()
-            )),
-        })?;
+    let mut done = 0;
+    for step in &steps {
+        match replace(&mut session.client, &progress, &step.node, &step.target, within).await {
+            Ok(why) => (not_compared, done) = (why, done + 1),
+            Err(failure) if step.node.cannot_be_called => skip(&step.node, failure),
+            Err(failure) if done == 0 => return Err(failure.hint("nothing else was changed")),
+            Err(failure) => {
+                return Err(failure.hint(format!(
+                    "{done} of {} nodes run the new program, and can keep it; `disco upgrade --back` returns them to the previous one",
+                    steps.len()
+                )));
+            }
+        }
     }
+    wanted.retain(|wanted| !skipped.contains(&wanted.node.name));
     if let Some(why) = not_compared {
         progress.line(format!("the managers' states were not compared, because the previous release cannot do that ({why})"));
     }
@@ -109,7 +119,11 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     if !lost.is_empty() {
         progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));
     }
-    let words = match (steps.len() + ended, wish.back) {
+    if !skipped.is_empty() {
+        let failure = Failure::negative(format!("these nodes cannot be called, and keep their program: {}", skipped.join(", ")));
+        return Err(failure.hint("the other nodes are done; run the same command again, or replace discod there by hand"));
+    }
+    let words = match (done + ended, wish.back) {
         (0, _) => "every node already has this program".to_owned(),
         (count, true) => format!("{count} nodes run the previous program again"),
         (count, false) => {
