@@ -93,6 +93,7 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     }
     let status = project.status().expect("the cluster answers");
     assert_eq!(status["public"]["addresses"][0]["address"], "https://n0.example.org");
+    assert!(project.ok(&["events"]).contains("certificate.ready"));
 
     // Each leader orders some certificates, and ends during the next ones.
     declare(&project, &pebble, &names);
