@@ -1,6 +1,6 @@
 //! A thousand people have a public page open at the same time, through the leader.
 
-use super::{Outcome, ScenarioError};
+use super::{Outcome, ScenarioError, at_rest};
 use crate::{Measured, Sampler, cluster::Cluster};
 use std::{
     io::{self, Read, Write},
@@ -33,6 +33,8 @@ export function configure(cluster) {
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
     cluster.apply(PAGE_JS)?;
+    // The script executor of a deploy has a budget of its own.
+    at_rest(&cluster)?;
     let status = cluster.wait_for("an open port for visitors on the leader", |status| {
         status.leader_node().is_some_and(|leader| port_of(&cluster, &leader.name).is_some())
     })?;
