@@ -23,6 +23,8 @@ Disco/Watch      | unauthenticated | tls     | removed | denied | denied  | yes 
 Disco/Plan       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
 Disco/Eval       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
 Disco/Recover    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Backup     | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
+Disco/Restore    | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
 Disco/Logs       | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
 Disco/IssueAdmin | unauthenticated | tls     | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
 Disco/KeepProgram | unauthenticated | tls    | removed | denied | denied  | yes     | yes    | yes    | revoked | unlisted | yes
@@ -97,6 +99,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
         "Disco/Plan" => disco.plan(v1::PlanRequest::default()).await.map(drop),
         "Disco/Eval" => disco.eval(v1::EvalRequest { expression: "1".into(), ..Default::default() }).await.map(drop),
         "Disco/Recover" => disco.recover(v1::RecoverRequest { lost: vec!["nobody".into()] }).await.map(drop),
+        "Disco/Backup" => disco.backup(v1::BackupRequest::default()).await.map(drop),
+        "Disco/Restore" => disco.restore(stream::empty()).await.map(drop),
         "Disco/Logs" => disco.logs(logs()).await.map(drop),
         "Disco/IssueAdmin" => disco.issue_admin(v1::IssueAdminRequest::default()).await.map(drop),
         "Disco/KeepProgram" => disco.keep_program(stream::empty()).await.map(drop),

@@ -12,6 +12,7 @@
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
 
+pub mod age;
 mod check;
 mod chunks;
 mod copy;

@@ -28,12 +28,16 @@ use std::{
 
 /// Restores one folder of a snapshot. `into` must not exist, or be an empty folder. It appears when everything is there and on the disk:
 /// until then, the data is in a folder beside it, whose name begins with `.restore-`. After a crash, the caller deletes that.
+/// `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
 /// Nothing is at `into` after an error.
 pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
     let mut repository = Repository::open(place, secret)?;
-    let tree = repository.snapshot(snapshot)?.tree;
+    let tree = match snapshot {
+        "latest" => repository.snapshots()?.pop().ok_or_else(|| Error::Missing("snapshot".into()))?.1.tree,
+        id => repository.snapshot(id)?.tree,
+    };
     repository.load_index()?;
     let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
     let top =

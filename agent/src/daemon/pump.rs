@@ -8,7 +8,7 @@ use super::{
 use crate::{
     drivers::{
         acme,
-        api::{Api, activity::Work, copies, volumes},
+        api::{Api, activity::Work, backup, copies, volumes},
         dns, helpers,
         inbox::{Inbox, ReplicaHandle},
         ingress::Ingress,
@@ -118,6 +118,7 @@ impl Pump {
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
             Effect::CopyVolume(order) => copies::carry_out(&self.api, *order),
+            Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),
             Effect::Provide { id, call } => match &self.provider {
                 Some(provider) => provider.carry_out(id, call),
                 None => self.handle.report(Input::Provided { id, outcome: Provider::absent() }),

@@ -19,16 +19,27 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent)
     let context = Context::new(global)?;
     // Check that client.js exists before creating anything, even the lock file.
     Script::must_be_there(&context)?;
-    let yes = consent.yes;
-    let mut project = Project::open(context.clone(), out, spawner, site_of)?;
+    let mut project = Project::open(context, out, spawner, site_of)?;
     project.consent = consent;
+    show(run_scripts(project, true).await?).await
+}
+
+/// Runs client.js. `loads`: then sends cluster.js to the cluster.
+pub(super) async fn run_scripts(project: Project, loads: bool) -> Result<Project, Failure> {
+    let (context, yes) = (project.context.clone(), project.consent.yes);
     let ops = Ops::new(project, yes);
-    let outcome = work(&context, &ops).await;
-    let mut project = ops.into_project();
+    let outcome = work(&context, &ops, loads).await;
+    let project = ops.into_project();
     if let Err(failure) = outcome {
         project.leave_no_trace();
         return Err(failure);
     }
+    Ok(project)
+}
+
+/// Prints the first line of the cluster's status, or all of it as JSON.
+pub(super) async fn show(mut project: Project) -> Result<Exit, Failure> {
+    let out = project.out;
     let Some(status) = project.status_if_any().await? else {
         project.progress.line("client.js has ended without creating a cluster");
         return Ok(Exit::Done);
@@ -43,8 +54,8 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent)
 }
 
 /// Reads all scripts and calls `init()` of client.js before anything is created, so that a mistake in them changes nothing.
-async fn work(context: &Context, ops: &Ops) -> Result<(), Failure> {
-    let modules = if Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
+async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> {
+    let modules = if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
     if let Some(modules) = &modules {
         modules.warn(ops.project().await.out);
     }
@@ -57,6 +68,7 @@ async fn work(context: &Context, ops: &Ops) -> Result<(), Failure> {
         if project.skips_steps {
             return Ok(());
         }
+        project.begin_restore()?;
         project.kind()?.revive(&mut project).await?;
     }
     script.call("bootstrap", ops).await?;

@@ -4,6 +4,7 @@ pub mod add;
 pub mod admins;
 pub mod apply;
 mod backup;
+mod backup_file;
 pub mod bootstrap;
 pub mod ca;
 pub mod connect;
@@ -28,6 +29,7 @@ pub mod plan;
 pub mod project;
 pub mod recover;
 pub mod repl;
+mod restore;
 pub mod run;
 pub mod scale;
 pub mod secret;
@@ -61,6 +63,8 @@ pub async fn run(invocation: Invocation, spawner: &Spawner) -> Result<Exit, Fail
         Command::Init { provider, .. } => init::run(&global, out, &provider),
         Command::Add { file, eject } => add::run(&global, out, &file, eject),
         Command::Bootstrap { yes, take_over } => bootstrap::run(&global, out, spawner, Consent { yes, take_over }).await,
+        Command::Backup(file) => backup_file::run(session()?, &file).await,
+        Command::Restore { file, yes } => restore::run(&global, out, spawner, &file, yes).await,
         Command::Destroy { yes } => destroy::run(&global, out, spawner, yes).await,
         Command::Status { watch, stale } => status::run(session()?, spawner, watch, stale).await,
         Command::Scale(nodes) => scale::run(&global, out, spawner, nodes).await,

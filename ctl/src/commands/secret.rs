@@ -40,7 +40,7 @@ async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure>
 
 /// Reads at most two bytes more than a value may have: a line end, and one byte with which the cluster refuses the value and names the
 /// limit.
-fn from_stdin() -> Result<Vec<u8>, Failure> {
+pub(super) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);
     read.map_err(|e| Failure::error("cannot read the value from standard input").caused_by(&e))?;

@@ -146,6 +146,11 @@ impl Journal {
         last.is_some_and(|record| !matches!(record.what, What::Done { .. }))
     }
 
+    /// Whether no step has begun yet.
+    pub fn is_new(&self) -> bool {
+        self.records.iter().all(|record| matches!(record.what, What::Cluster { .. }))
+    }
+
     /// Whether the step has succeeded at any time.
     pub fn has_done(&self, wanted: &str) -> bool {
         self.records.iter().any(|record| matches!(&record.what, What::Done { step, .. } if step == wanted))

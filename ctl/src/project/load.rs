@@ -24,9 +24,8 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let project = modules::project(&folder.context)?;
     let Some(status) = folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))? else { return Ok(()) };
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
-    // This folder has taken over the cluster, which runs the services of the lost folder. A person must see the difference before `disco`
-    // replaces them.
-    if runs_modules && pushed.is_none() && folder.has_taken_over() {
+    // The cluster runs the services of a lost folder or of a backup. A person must see the difference before `disco` replaces them.
+    if runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored()) {
         folder.progress.line(
             "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it",
         );
@@ -42,16 +41,25 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     loaded.map_err(|failure| failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`"))
 }
 
-async fn push(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<u64, Failure> {
+/// Sends the images and files of this folder that the modules name, and lists the files in the modules.
+///
+/// # Errors
+/// The script fails, or an image or a file is missing or refused.
+pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
     // The leader has to run the script to find out which images it wants. Leave that out if the script cannot name any.
-    let mut modules = modules.clone();
     if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
         let (context, out) = (folder.context.clone(), folder.out);
         let client = folder.cluster_client()?;
         let planned = client.plan(modules.request(project)).await.map_err(|e| e.failure("the cluster does not run cluster.js"))?;
         send_changed(client, &context, out, project, &planned.local_images).await?;
-        LocalFiles::pack(&context, out, planned.local_files, &mut modules).await?.send(client, out, project).await?;
+        LocalFiles::pack(&context, out, planned.local_files, modules).await?.send(client, out, project).await?;
     }
+    Ok(())
+}
+
+async fn push(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<u64, Failure> {
+    let mut modules = modules.clone();
+    send_local(folder, project, &mut modules).await?;
     set_secrets(folder.cluster_client()?, project, &modules).await?;
     let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
     let reply = folder.cluster_client()?.change(project, put).await.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;

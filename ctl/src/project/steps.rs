@@ -20,6 +20,7 @@ pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
 
 /// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and waits until that many nodes are ready.
 pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Result<(), Failure> {
+    project.send_backup(nodes).await?;
     // The name of this step does not contain the number of nodes. Otherwise the journal would keep an interrupted scale to three nodes
     // open, even after a scale to two nodes has succeeded.
     project.begin(SCALE)?;

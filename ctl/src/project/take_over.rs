@@ -60,6 +60,12 @@ impl Project {
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
+        if self.backup.is_some() {
+            return Err(found.because("a restore needs new machines, and the services of that cluster must not run twice").hint(
+                "if that cluster is lost for good, run `disco destroy` in its folder, or wipe or terminate its machines; to use it again \
+                 instead, run `disco bootstrap` in a new folder",
+            ));
+        }
         if name != own.name {
             return Err(found
                 .because(format!("client.js describes the cluster `{}`", own.name))

@@ -12,6 +12,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let users = if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
         let node = status.nodes.iter().find(|node| node.id == volume.node);
         let note = match node {
+            None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the copy", volume.name),
             None => "its node was removed".to_owned(),
             Some(node) if node.state == "lost" && newest(volume).is_some() => {
                 format!("{} is lost; `disco volume restore {}` goes on with the copy", node.name, volume.name)

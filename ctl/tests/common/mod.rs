@@ -1,7 +1,9 @@
 //! A project folder with a real cluster, for tests that also damage it. When dropped, it ends everything that it started.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
+pub mod bucket;
 pub mod image;
+pub mod input;
 
 use std::{
     fs::{self, OpenOptions},

@@ -1,5 +1,6 @@
 //! The project folder of a cluster is lost, or its machines get other addresses.
 
+use crate::common::input::{PASSPHRASE, with_line};
 use crate::common::wait_until;
 use crate::lab::{Lab, SOON};
 use std::fs;
@@ -52,4 +53,25 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     }
     lab.ok(&["destroy", "--yes"]);
     (1..=2).for_each(|number| lab.is_clean(number));
+}
+
+#[test]
+fn a_backup_is_restored_only_onto_hosts_without_a_node() {
+    let lab = Lab::new(&[&[]]);
+    lab.ok(&["bootstrap", "--yes"]);
+    lab.ok(&["kv", "set", "kept", "yes"]);
+    let (file, disco, aside) = (lab.folder.path().join("home.age"), lab.project.path().join(".disco"), lab.project.path().join("aside"));
+    let file = file.to_str().expect("the path is text");
+    with_line(lab.command(&["backup", file]), PASSPHRASE).expect("the cluster makes a backup");
+    let restore = || with_line(lab.command(&["restore", file, "--yes"]), PASSPHRASE);
+    fs::rename(&disco, &aside).expect("the folder exists");
+    let said = restore().expect_err("the host has a node of the old cluster");
+    assert!(said.contains("must not run twice"), "{said}");
+    lab.ok(&["destroy", "--yes"]);
+    fs::rename(&aside, &disco).expect("the folder exists");
+    lab.are_nodes(1);
+    lab.ok(&["destroy", "--yes"]);
+    restore().expect("the host is free");
+    assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n");
+    lab.ok(&["destroy", "--yes"]);
 }

@@ -1,7 +1,13 @@
 //! Tests clusters in the test cloud, from an empty account to a healthy cluster and back. Each running instance is a simulated machine with
 //! an sshd that runs its user-data. Needs root.
 
+#[path = "../common/bucket.rs"]
+mod bucket;
 mod cloud;
+#[path = "../common/image.rs"]
+mod image;
+#[path = "../common/input.rs"]
+mod input;
 mod killed;
 mod launches;
 mod links;
@@ -9,6 +15,7 @@ mod lost;
 #[path = "../../../agent/tests/certificates/pebble.rs"]
 #[allow(dead_code, reason = "this test makes other namespaces")]
 mod pebble;
+mod restored;
 #[path = "../../../sigv4-ec2/tests/cloud/running.rs"]
 mod running;
 mod site;

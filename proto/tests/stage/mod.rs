@@ -262,6 +262,16 @@ impl v1::disco_server::Disco for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
+    type BackupStream = Pin<Box<dyn Stream<Item = Result<v1::BackupPiece, Status>> + Send>>;
+
+    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
+    async fn restore(&self, _: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
+        Err(Status::unimplemented("not in this test"))
+    }
+
     async fn newest_image(&self, _: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {
         Err(Status::unimplemented("not in this test"))
     }

@@ -2,14 +2,16 @@
 
 use super::{
     limits::{COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, VOLUMES_MAX},
-    secret::is_secret_name,
+    secret::{SecretValue, is_secret_name},
     units::{duration, size},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-const DAY_MS: u64 = 24 * 3_600_000;
+/// The name of the cluster's own backup in its folder of the bucket.
+pub const FILE: &str = "cluster.age";
+pub const DAY_MS: u64 = 24 * 3_600_000;
 /// Each repository in a bucket has the bucket's description, so its texts must be short.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
@@ -61,6 +63,15 @@ pub struct Bucket {
     /// The name of the project's secret whose value is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
     #[n(3)]
     pub key: String,
+}
+
+/// The cluster's own backup, which a driver still has to encrypt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlainBackup {
+    /// The value of the secret `secret::BACKUP_KEY`.
+    pub key: SecretValue,
+    /// An encoded `ClusterBackup`.
+    pub content: SecretValue,
 }
 
 impl Backups {

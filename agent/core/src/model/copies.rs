@@ -8,6 +8,9 @@ use super::{
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
+/// In place of a snapshot's id: the newest snapshot in the repository, as `restic` calls it.
+pub const LATEST: &str = "latest";
+
 /// A repository in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Repository {
@@ -52,6 +55,10 @@ pub struct Repository {
     /// The repository is not needed any more, and its node deletes it.
     #[n(6)]
     pub is_over: bool,
+    /// The cluster that has made the repository, if this cluster was restored from a backup. That cluster may still run, so this one only
+    /// reads the repository, and never deletes its files.
+    #[n(14)]
+    pub origin: Option<ClusterId>,
 }
 
 /// Who has the files of a repository.
@@ -80,6 +87,7 @@ impl Repository {
             proved_ms: None,
             made_ms,
             is_over: false,
+            origin: None,
         }
     }
 
@@ -94,6 +102,7 @@ impl Repository {
     /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let Keeper::Bucket(bucket) = &self.keeper else { return None };
+        let cluster = self.origin.unwrap_or(cluster);
         Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
     }
 

@@ -5,6 +5,7 @@
 
 use super::{
     authority::{Authorities, CertificateStatus, NextKeys},
+    backup::PlainBackup,
     certificate::{CertificateCall, Certified},
     container::Image,
     copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
@@ -139,6 +140,11 @@ pub enum Input {
         volume: u64,
         step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
+    },
+    /// Answer to `Effect::UploadBackup`. The error is text for people.
+    BackupUploaded {
+        id: u64,
+        outcome: Result<(), String>,
     },
     /// Answer to `Effect::Test`. `obstacle`: why the node cannot be called.
     Tested {
@@ -292,6 +298,11 @@ pub enum Effect {
     CopyVolume(Box<CopyOrder>),
     /// Delete the repository with this number from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
+    /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.
+    UploadBackup {
+        id: u64,
+        backup: Box<(BucketAccess, PlainBackup)>,
+    },
     /// Provider calls; each is answered by one `Provided { id }`. They are never emitted for replayed entries.
     Provide {
         id: u64,

@@ -39,6 +39,9 @@ pub const SNAPSHOT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data that nodes and the plan
 /// add has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
+/// The cluster's own backup: a snapshot, and what its encryption adds. It travels in pieces.
+pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
+pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 448 * 1024;
 

@@ -4,6 +4,7 @@ pub use super::report::{LogFacts, LogPosition, ManagerAddress, Report};
 use super::{
     admin::Admins,
     authority::{Authorities, NextKeys, Stage},
+    backup::PlainBackup,
     certificate::CertificateView,
     command::Command,
     digest::Digest,
@@ -88,6 +89,15 @@ pub enum Request {
     /// this node misses. Never forwarded.
     Recover {
         lost: Vec<NodeId>,
+    },
+    /// The cluster's own backup, from this manager's copy of the state, which must contain the log entry `index`. Never forwarded.
+    Backup {
+        index: u64,
+    },
+    /// This new cluster takes the content of a backup, and is going to have `nodes` nodes. Never forwarded.
+    Restore {
+        content: SecretValue,
+        nodes: u32,
     },
     /// The secrets that a task of this node names. Only the daemon itself may ask: no request from outside becomes this one.
     TaskSecrets(TaskNumber),
@@ -232,6 +242,7 @@ pub enum Answer {
     },
     /// The data from which this node would continue after the loss of the majority.
     Recover(Box<RecoverView>),
+    Backup(Box<PlainBackup>),
     TaskSecrets(TaskSecrets),
     RegistryLogin(Option<SecretValue>),
     /// `None`: there is no such repository.

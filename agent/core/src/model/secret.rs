@@ -10,6 +10,9 @@ use minicbor::{Decode, Encode};
 
 /// A secret with this prefix in its name is the login for a registry of images: `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
+/// The secret of the first project that encrypts the cluster's own backups. Its name has a space, so that no script can name it: a backup
+/// has the secrets of all projects.
+pub const BACKUP_KEY: &str = "disco backup";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct SecretName {
@@ -22,6 +25,10 @@ pub struct SecretName {
 impl SecretName {
     pub fn new(project: Project, name: &str) -> SecretName {
         SecretName { project, name: name.into() }
+    }
+
+    pub fn is_backup_key(&self) -> bool {
+        self.project.is_first() && self.name == BACKUP_KEY
     }
 
     /// The message for a task that cannot run because this secret has no value.

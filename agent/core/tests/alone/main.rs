@@ -1,5 +1,6 @@
 //! Tests a cluster of one node, input by input, without a daemon: reads, writes, restarts, services and scripts.
 
+mod backups;
 mod basics;
 mod certificates;
 mod dns;

@@ -49,6 +49,8 @@ pub struct World {
     pub certificate_call: Option<(u64, CertificateCall)>,
     /// The records that the leader wants to set, until there is a result.
     pub dns_call: Option<(u64, DnsCall)>,
+    /// The uploads of the cluster's backup that wait for a result, each with its folder in the bucket.
+    pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<Orders>,
     /// The managers that the last report tries, in this order.
@@ -101,7 +103,7 @@ impl World {
         World::boot(config(originate), disk, now, running)
     }
 
-    fn boot(config: Config, disk: Restored, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
+    pub fn boot(config: Config, disk: Restored, now: Now, running: BTreeMap<TaskNumber, TaskOrder>) -> World {
         let assignment = config.assignment.clone();
         let replica = Replica::new(config, disk.clone(), 1, now).expect("the replica starts");
         let mut world = World {
@@ -121,6 +123,7 @@ impl World {
             ended: 0,
             certificate_call: None,
             dns_call: None,
+            uploads: Vec::new(),
             assignment,
             tried: Vec::new(),
         };
@@ -174,6 +177,7 @@ impl World {
                     let other = self.dns_call.replace((id, call));
                     assert!(other.is_none(), "the records of two names are set at a time: {other:?}");
                 }
+                Effect::UploadBackup { id, backup } => self.uploads.push((id, backup.0.folder.path)),
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {
                     assert!(

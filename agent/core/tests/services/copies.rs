@@ -65,7 +65,7 @@ fn every(every_ms: Option<u64>) -> Cluster {
 }
 
 /// cluster.js has these options, and `disco plan` shows them under `subject`.
-fn declared(backups: Backups, subject: &str) -> Cluster {
+pub fn declared(backups: Backups, subject: &str) -> Cluster {
     let mut cluster = with_db();
     let project = Project::FIRST;
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));

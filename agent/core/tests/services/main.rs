@@ -8,6 +8,7 @@ mod links;
 mod moves;
 mod placement;
 mod public;
+mod restored;
 mod rolls;
 mod schedules;
 mod single;

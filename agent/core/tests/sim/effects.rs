@@ -125,7 +125,7 @@ impl World {
                 let ok = self.delete_volume(to, number);
                 self.later((1, 200), Event::Tell { host, life: Some(life), input: Input::VolumeDeleted { number, ok } });
             }
-            Effect::DeleteFromBucket(..) => unreachable!("no simulated script names a bucket"),
+            Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
             Effect::Provide { id, call } => {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));

@@ -1,6 +1,6 @@
 //! The `Disco` service, for people. Most methods accept only administrators and managers. Some also accept deploy certificates.
 
-use super::{Api, activity::Work, exec, logs, newest, push, tunnel, usage, volumes, watch};
+use super::{Api, activity::Work, backup, exec, logs, newest, push, tunnel, usage, volumes, watch};
 use crate::{
     drivers::wire::{
         from_proto,
@@ -76,6 +76,20 @@ impl Disco for DiscoService {
             Answer::Written { index, .. } => Ok(Response::new(v1::RecoverReply { index, ..Default::default() })),
             other => Err(refusal::into_status(other)),
         }
+    }
+
+    type BackupStream = logs::Replies<v1::BackupPiece>;
+
+    async fn backup(&self, request: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        self.0.authorizer.admin_or_manager(&request, "make a backup of the cluster")?;
+        self.0.activity.note(Work::Asked);
+        backup::make(&self.0, request.into_inner().index).await.map(Response::new)
+    }
+
+    async fn restore(&self, request: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
+        self.0.authorizer.admin_or_manager(&request, "restore a backup")?;
+        self.0.activity.note(Work::Asked);
+        backup::restore(&self.0, request.into_inner()).await.map(Response::new)
     }
 
     type LogsStream = logs::Lines;

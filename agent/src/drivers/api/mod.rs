@@ -7,6 +7,7 @@ pub mod activity;
 mod admins;
 mod artifact;
 pub mod authorizer;
+pub mod backup;
 pub mod changes;
 pub mod copies;
 mod disco;

@@ -230,7 +230,7 @@ fn refused(error: io::Error) -> Status {
     }
 }
 
-async fn next(pieces: &mut Streaming<v1::ProgramPiece>) -> Result<Option<v1::ProgramPiece>, Status> {
+pub(super) async fn next<T>(pieces: &mut Streaming<T>) -> Result<Option<T>, Status> {
     let timeout = async {
         async_io::Timer::after(PIECE_TIMEOUT).await;
         Err(refuse("unavailable", "the sender was silent for too long"))

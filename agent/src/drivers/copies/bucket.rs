@@ -4,12 +4,12 @@
 //! delete the copies of all volumes. A file waits on the leader's disk until the storage has it, so that an upload can be repeated.
 
 use super::keeper::Store;
-use crate::model::copies::BucketAccess;
+use crate::model::{backup, copies::BucketAccess};
 use disco_copies::{GET_BYTES_MAX, Place, is_name};
 use ring::digest::{Context, SHA256};
 use sigv4_ec2::{Credentials, S3};
 use std::{
-    fs::DirBuilder,
+    fs::{DirBuilder, File},
     io::{self, ErrorKind, Read, Write},
     os::unix::fs::DirBuilderExt,
     path::PathBuf,
@@ -45,6 +45,26 @@ impl BucketFiles {
     /// The storage refuses, or cannot be reached.
     pub fn delete_all(&self) -> io::Result<()> {
         self.each_file("", |name, _| self.s3.delete(&self.key(name)?))
+    }
+
+    /// Stores the cluster's own backup in this folder, in place of the one before.
+    ///
+    /// # Errors
+    /// The storage refuses, or cannot be reached. Then it keeps the backup before.
+    pub fn put_backup(&self, mut content: &[u8]) -> io::Result<()> {
+        let (file, digest) = self.spooled(&mut content)?;
+        self.s3.put(&format!("{}{}", self.prefix, backup::FILE), &file, &digest)
+    }
+
+    /// A file without a name that has this content, and its SHA-256.
+    fn spooled(&self, content: &mut dyn Read) -> io::Result<(File, String)> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
+        let (mut file, mut digest, mut piece) = (tempfile::tempfile_in(&self.spool)?, Context::new(&SHA256), vec![0; 32 << 10]);
+        while let count @ 1.. = content.read(&mut piece)? {
+            digest.update(&piece[..count]);
+            file.write_all(&piece[..count])?;
+        }
+        Ok((file, hex::encode(digest.finish())))
     }
 
     fn key(&self, name: &str) -> io::Result<String> {
@@ -89,13 +109,7 @@ impl Store for BucketFiles {
 impl Place for BucketFiles {
     fn put(&mut self, name: &str, _length: u64, content: &mut dyn Read) -> io::Result<()> {
         let key = self.key(name)?;
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
-        let (mut file, mut digest, mut piece) = (tempfile::tempfile_in(&self.spool)?, Context::new(&SHA256), vec![0; 32 << 10]);
-        while let count @ 1.. = content.read(&mut piece)? {
-            digest.update(&piece[..count]);
-            file.write_all(&piece[..count])?;
-        }
-        let digest = hex::encode(digest.finish());
+        let (file, digest) = self.spooled(content)?;
         if name != "config" && !name.ends_with(&digest) {
             return Err(io::Error::new(ErrorKind::InvalidData, "the file's content does not match its name"));
         }

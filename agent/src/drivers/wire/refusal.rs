@@ -68,6 +68,7 @@ pub fn into_status(answer: Answer) -> Status {
         | Answer::Planned { .. }
         | Answer::Evaluated { .. }
         | Answer::Recover(_)
+        | Answer::Backup(_)
         | Answer::TaskSecrets(_)
         | Answer::RegistryLogin(_)
         | Answer::CopiesSecret(_)

@@ -96,15 +96,37 @@ service has failed or the script fails; a failed script changes nothing. If you 
     },
 ];
 
-/// `destroy` is in a separate list, because `--help` shows it after the commands that people need more often.
-pub const LAST: &[Spec] = &[Spec {
-    words: &["destroy"],
-    operands: &[],
-    flags: &[YES],
-    summary: "end the cluster, and delete every instance and all data",
-    about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not delete your own files.",
-    parse: |w| Ok(Command::Destroy { yes: w.switch("yes") }),
-}];
+/// These are in a separate list, because `--help` shows them after the commands that people need more often.
+pub const LAST: &[Spec] = &[
+    Spec {
+        words: &["backup"],
+        operands: &[needs("FILE")],
+        flags: &[],
+        summary: "write the cluster's services, keys and secrets into an encrypted file",
+        about: "Asks for a passphrase, or reads it from standard input. The file also says where the copies of the volumes are.
+If cluster.js names a bucket, the cluster from now on stores such a file there every night, with this passphrase (docs/backups.md).",
+        parse: |w| Ok(Command::Backup(w.required(0))),
+    },
+    Spec {
+        words: &["restore"],
+        operands: &[needs("FILE")],
+        flags: &[YES],
+        summary: "create a new cluster from a backup",
+        about:
+            "Checks the whole file, creates the cluster that client.js describes, gives it the backup, fills the volumes from their newest
+copies in the bucket, and waits until the services run. Asks for the passphrase, or reads it from standard input. Use a folder that
+has no cluster. Run it again to continue after an interruption. The exit status is 1 if a volume or an image is missing.",
+        parse: |w| Ok(Command::Restore { file: w.required(0), yes: w.switch("yes") }),
+    },
+    Spec {
+        words: &["destroy"],
+        operands: &[],
+        flags: &[YES],
+        summary: "end the cluster, and delete every instance and all data",
+        about: "Runs destroy(cluster) of client.js first, if client.js exports it. Does not delete your own files.",
+        parse: |w| Ok(Command::Destroy { yes: w.switch("yes") }),
+    },
+];
 
 #[cfg(test)]
 mod tests {
@@ -127,6 +149,8 @@ mod tests {
                 Command::Init { image: false, provider: "local".into(), compose: Some("compose.yaml".into()), eject: true },
             ),
             ("add web/compose.yaml", Command::Add { file: "web/compose.yaml".into(), eject: false }),
+            ("backup lab.age", Command::Backup("lab.age".into())),
+            ("restore lab.age --yes", Command::Restore { file: "lab.age".into(), yes: true }),
             ("destroy", Command::Destroy { yes: false }),
         ]);
     }

@@ -73,6 +73,12 @@ pub enum Command {
     Recover {
         consent: Option<String>,
     },
+    /// The file that gets the cluster's own backup.
+    Backup(String),
+    Restore {
+        file: String,
+        yes: bool,
+    },
     Kv(KvCommand),
     Secret(SecretCommand),
     Volume(VolumeCommand),

@@ -4,6 +4,7 @@
 
 use super::{ATTEMPT_MAX, CallError, Client, mismatched, worth_another_try};
 use agent::drivers::wire::refusal::code_of;
+use agent::model::limits::BACKUP_PIECE_BYTES;
 use agent::model::project::Project;
 use futures_lite::{StreamExt as _, stream};
 use proto::v1::{self, read_reply, read_request, write_request};
@@ -57,6 +58,22 @@ impl Client {
             async move { grpc.recover(request).await }
         })
         .await
+    }
+
+    /// Opens a stream with the cluster's own backup, which contains the log entry `index`.
+    pub async fn backup(&mut self, index: u64) -> Result<Streaming<v1::BackupPiece>, CallError> {
+        self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
+    }
+
+    /// Gives the content of a backup to a new cluster, which is going to have this many nodes. The client can repeat the request.
+    pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
+        let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
+        self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
+            let pieces = stream::iter(pieces.clone());
+            async move { grpc.restore(slow(pieces, PROGRAM_MAX)).await }
+        })
+        .await
+        .map(drop)
     }
 
     /// Opens a stream that sends the answer now and after each change.

@@ -37,6 +37,7 @@ pub struct FalseNode {
 impl Disco for FalseNode {
     type WatchStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ReadReply, Status>> + Send>>;
     type LogsStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::LogLine, Status>> + Send>>;
+    type BackupStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::BackupPiece, Status>> + Send>>;
     type ExecStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::ExecOutput, Status>> + Send>>;
     type VolumeStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::VolumeOutput, Status>> + Send>>;
     type TunnelStream = Pin<Box<dyn futures_lite::Stream<Item = Result<v1::TunnelPiece, Status>> + Send>>;
@@ -84,6 +85,12 @@ impl Disco for FalseNode {
         Err(Status::unimplemented("not here"))
     }
     async fn push_image(&self, _: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+    async fn backup(&self, _: Request<v1::BackupRequest>) -> Result<Response<Self::BackupStream>, Status> {
+        Err(Status::unimplemented("not here"))
+    }
+    async fn restore(&self, _: Request<tonic::Streaming<v1::BackupPiece>>) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not here"))
     }
     async fn newest_image(&self, _: Request<v1::ServiceName>) -> Result<Response<v1::NewestImageReply>, Status> {

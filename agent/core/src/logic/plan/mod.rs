@@ -33,7 +33,7 @@ mod users;
 mod volumes;
 
 pub use address::provider_view;
-pub use backups::notes as copies_notes;
+pub use backups::{notes as copies_notes, period_begin};
 pub use certificates::{CertificateStep, order_failed, renewal_ms};
 pub use changes::changes;
 pub use members::can_change_role;

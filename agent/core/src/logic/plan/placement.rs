@@ -90,7 +90,7 @@ impl<'a> FreeCapacity<'a> {
     /// # Errors
     /// Why no node is suitable, as one sentence.
     pub fn place(&mut self, service: &'a str, version: u64, spec: &'a ServiceSpec, among: Option<NodeId>) -> Result<NodeId, String> {
-        if let Some(why) = self.state.waits_for_move(spec) {
+        if let Some(why) = self.state.waits_for_nodes().or_else(|| self.state.waits_for_move(spec)) {
             return Err(why);
         }
         let node = match self.node_of_volumes(spec)? {

@@ -109,9 +109,11 @@ impl Replica {
         let key = CallKey::DeleteVolume(repository);
         leading.observed.begin(key, self.now.mono);
         let never_worked = self.state.repository(repository).is_some_and(|copies| copies.newest.is_none() && copies.failures > 0);
+        let is_own = self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
         match access {
-            Ok(access) if !never_worked => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
-            // A person has removed the key, or the bucket may not exist. Any files stay there, but the record must not stay for ever.
+            Ok(access) if is_own && !never_worked => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
+            // A person has removed the key, the bucket may not exist, or the files belong to an earlier cluster. Any files stay there, but
+            // the record must not stay for ever.
             _ => self.handle_node_answer(key, true),
         }
     }

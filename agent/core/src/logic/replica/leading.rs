@@ -3,7 +3,7 @@
 //! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader
 //! makes no plan before that.
 
-use super::{Replica, old_data::OldData, propose::Refusal, reports::Allowances};
+use super::{Replica, backup::Uploads, old_data::OldData, propose::Refusal, reports::Allowances};
 use crate::{
     logic::{
         notices::Notices,
@@ -50,6 +50,7 @@ pub(super) struct Leading {
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
     pub(super) notices: Notices,
+    pub(super) uploads: Uploads,
 }
 
 impl Leading {
@@ -106,15 +107,14 @@ impl Replica {
         self.log(Level::Info, format!("this node is the leader in term {term}"));
         self.others.restart_measurement();
         let set_back_at = self.unapplied(|command| matches!(command, Command::ClockSetBack(_))).unwrap_or(0);
+        let mut observed = Observed::new(self.now.mono);
+        observed.runs_tasks_as(self.config.node, self.config.task_users);
         self.leading = Some(Leading {
             term,
             since: self.now.mono,
             old_data: OldData::default(),
-            observed: {
-                let mut observed = Observed::new(self.now.mono);
-                observed.runs_tasks_as(self.config.node, self.config.task_users);
-                observed
-            },
+            observed,
+            uploads: Uploads::default(),
             begins_at: None,
             proposed_to: 0,
             plan_soon: true,
@@ -178,6 +178,7 @@ impl Replica {
             proposed |= self.execute(decision);
         }
         self.notify();
+        self.upload_backup();
         proposed
     }
 

@@ -15,7 +15,7 @@
 //! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
-//! - `recovery.rs`, `shutdown.rs`: continuing after the majority was lost; SIGTERM
+//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the majority was lost; the cluster's own backup; SIGTERM
 //! - `rotation.rs`: replacing the CA
 //! - `access.rs`: which certificates the drivers accept
 //! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow and full disks
@@ -23,6 +23,7 @@
 //! - `images.rs`, `certificates.rs`, `dns.rs`: images that nodes get from each other; certificates and DNS records for public names
 
 mod access;
+mod backup;
 mod certificates;
 mod config;
 mod contact;
@@ -290,6 +291,7 @@ impl Replica {
             Input::Tested { node, address, obstacle } => self.handle_tested(node, address, obstacle),
             Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
             Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),
+            Input::BackupUploaded { id, outcome } => self.handle_backup_uploaded(id, outcome),
             Input::Provided { id, outcome } => self.handle_provided(id, outcome),
             Input::Certified { id, name, outcome } => self.handle_certified(id, &name, outcome),
             Input::DnsSet { id, name, addresses, outcome } => self.handle_dns_set(id, &name, addresses, outcome),

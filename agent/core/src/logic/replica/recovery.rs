@@ -88,7 +88,6 @@ impl Replica {
 
     fn recover(&mut self, ticket: Ticket, lost: &[NodeId], last_index: u64) {
         let Some(consensus) = &self.consensus else { return };
-        let (term, number) = (consensus.term() + TERM_JUMP, consensus.number());
         let mut state = self.state.clone();
         for (index, term, bytes) in consensus.commands_after(self.applied) {
             match self.config.build.read(&bytes) {
@@ -101,11 +100,19 @@ impl Replica {
             Level::Warn,
             format!("continues alone from log index {last_index} as member {}, without the lost managers {lost:?}", member.0),
         );
+        self.continue_alone(ticket, &state, member, last_index);
+    }
+
+    /// Begins a group of one with this state, in which this node has the seat `member`. The log begins far after `last_index`. Answers
+    /// when the state is durable.
+    pub(super) fn continue_alone(&mut self, ticket: Ticket, state: &State, member: MemberId, last_index: u64) {
+        let Some(consensus) = &self.consensus else { return };
+        let (term, number) = (consensus.term() + TERM_JUMP, consensus.number());
         let batch = originate(member, last_index + INDEX_JUMP, term, Arc::new(state.encode()));
         self.keep_orders();
         self.consensus = None;
         self.leading = None;
-        self.fail_all("this node continues without the lost managers");
+        self.fail_all("this node continues alone, with another state");
         self.contact = Contact::knowing(Vec::new(), Vec::new(), self.now.mono);
         (self.state, self.applied, self.reads) = (State::default(), 0, Reads::default());
         if let Some(keyring) = &mut self.config.keyring {

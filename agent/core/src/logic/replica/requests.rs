@@ -48,6 +48,8 @@ impl Replica {
             (Request::Plan { project, modules }, Principal::Admin) => self.handle_plan(ticket, project, modules),
             (Request::Eval { project, expression }, Principal::Admin) => self.handle_eval(ticket, project, expression),
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
+            (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
+            (Request::Restore { content, nodes }, Principal::Admin) => self.handle_restore(ticket, &content, nodes),
             (Request::TaskSecrets(task), Principal::Admin) => self.handle_task_secrets(ticket, task),
             (Request::RegistryLogin { project, host }, Principal::Admin) => self.handle_registry_login(ticket, &project, &host),
             (Request::CopiesSecret(repository), Principal::Admin) => self.handle_copies_secret(ticket, repository),

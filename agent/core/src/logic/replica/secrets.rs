@@ -56,8 +56,9 @@ impl Replica {
         self.reply(ticket, Answer::RegistryLogin(login));
     }
 
+    /// The value for a node or a service. They never get the key of the cluster's backups.
     pub(super) fn open_secret(&self, key: &SecretName, record: &SecretRecord) -> Option<SecretValue> {
-        let sealer = Sealer::new(&self.config.keyring.as_ref()?.secrets_key);
+        let sealer = Sealer::new(&self.config.keyring.as_ref().filter(|_| !key.is_backup_key())?.secrets_key);
         sealer.open(&codec::encode(key), &record.sealed).map(SecretValue::new)
     }
 }

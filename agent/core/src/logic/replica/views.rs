@@ -93,6 +93,7 @@ impl Replica {
         status.notes.extend(self.with_plan_input(plan::upgrade_note).flatten());
         status.notes.extend(self.with_plan_input(plan::users_note).flatten());
         status.notes.extend(self.old_data_note());
+        status.notes.extend(self.backup_note());
         status.notes.extend(self.with_plan_input(plan::copies_notes).unwrap_or_default());
         explain(&mut status.services, unplaced);
         status
@@ -105,6 +106,7 @@ impl Replica {
         problems.extend(self.clock_problems());
         problems.extend(self.label_problems());
         problems.extend(self.full_disks());
+        problems.extend(self.backup_problem());
         problems.extend(self.old_data_problems());
         problems.extend(self.doubled_nodes());
         problems

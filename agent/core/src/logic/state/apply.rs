@@ -180,6 +180,7 @@ impl State {
             let why = "machines have volumes, and end only after `disco volume rm` has given up their data";
             return Outcome::refused("has_volumes", format!("{} {why}: {}", keeping.len(), keeping.join("; ")));
         }
+        self.count_awaited_nodes(nodes);
         if nodes != self.desired_nodes {
             self.desired_nodes = nodes;
             self.event("cluster.scaled", "", &format!("keeps {nodes} nodes"));
@@ -311,6 +312,7 @@ impl State {
             (_, NodeState::Draining) => self.event("node.draining", &name, reason),
             (_, NodeState::Joining) => {}
         }
+        self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
         Outcome::Done
     }

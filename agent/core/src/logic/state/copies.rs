@@ -73,7 +73,7 @@ impl State {
 
     /// The keeper's repository that takes further copies of the volume.
     fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
-        let is_open = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(REPOSITORY_MS_MAX);
+        let is_open = |copies: &Repository| copies.origin.is_none() && self.stamp_ms < copies.made_ms.saturating_add(REPOSITORY_MS_MAX);
         self.repositories_of(volume.number).find(|(_, copies)| copies.keeper == *keeper && is_open(copies)).map(|(number, _)| number)
     }
 

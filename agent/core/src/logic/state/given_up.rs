@@ -31,6 +31,7 @@ impl State {
             VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
         };
         self.check_move();
+        self.forget_unused_copies();
         outcome
     }
 
@@ -55,8 +56,10 @@ impl State {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
             return Err(Outcome::refused("limit", format!("the data of {VOLUMES_MAX} given-up volumes is still there: {remedy}")));
         }
+        // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
             && !name.starts_with('/')
+            && self.nodes.contains_key(&record.node)
         {
             let volume = GivenUpVolume::new(name.to_owned(), record, since_ms);
             volumes.given_up.insert(volume.record.number, volume);

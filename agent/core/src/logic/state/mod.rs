@@ -23,6 +23,7 @@ mod links;
 mod moves;
 mod projects;
 mod recovery;
+mod restore;
 mod schedules;
 mod script;
 mod secrets;
@@ -37,6 +38,7 @@ pub use clients::Clients;
 pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
 pub use projects::ProjectRecord;
+pub use restore::{ClusterBackup, Origin};
 pub use script::{ENTRY, NO_EARLIER_MODULES, check_modules, digest};
 pub use secrets::SecretRecord;
 pub use services::has_labels;
@@ -181,6 +183,9 @@ pub struct State {
     /// The public names whose DNS records the cluster has set (kind 7); `None` until the first one.
     #[n(65)]
     pub dns_names: Option<BTreeSet<String>>,
+    /// `None`: the cluster was not restored from a backup (kind 7).
+    #[n(66)]
+    pub origin: Option<Origin>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]

@@ -24,14 +24,14 @@ const SEAL_BYTES: usize = 64;
 impl State {
     /// Sets a secret, and replaces the tasks of the services that use it. The same value gives the same bytes, and then nothing changes.
     pub(super) fn secret_set(&mut self, project: &Project, name: String, sealed: Vec<u8>) -> Outcome {
-        if !is_secret_name(&name) {
-            let name = bounded(&name, NAME_BYTES_MAX);
+        let key = SecretName { project: project.clone(), name };
+        if !is_secret_name(&key.name) && !key.is_backup_key() {
+            let name = bounded(&key.name, NAME_BYTES_MAX);
             return Outcome::refused(
                 "invalid",
                 format!("a secret's name has 1 to {NAME_BYTES_MAX} of A-Z a-z 0-9 - _ . : /, not `{name}`"),
             );
         }
-        let key = SecretName { project: project.clone(), name };
         let others = self.secrets.iter().flatten().filter(|(other, _)| **other != key);
         let (count, bytes) = others.fold((1, sealed.len()), |(count, bytes), (_, record)| (count + 1, bytes + record.sealed.len()));
         if sealed.len() > SECRET_BYTES_MAX + SEAL_BYTES || bytes > SECRETS_BYTES_MAX || count > SECRETS_MAX {

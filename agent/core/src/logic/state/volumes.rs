@@ -150,6 +150,7 @@ impl State {
     /// Why a node that has a volume does not take its task, as the rest of a sentence.
     pub fn why_not_there(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
+            None if self.origin.is_some() => "a node of the cluster before the restore".into(),
             None => "a node that was removed".into(),
             Some(node) if self.is_leaving(node) => format!("{}, whose machine has ended", node.name),
             Some(node) => format!("{}, which is {}", node.name, node.state.as_str()),

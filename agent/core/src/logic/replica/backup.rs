@@ -1,0 +1,146 @@
+//! The cluster's own backup: a manager makes it for a person, the leader stores it in the bucket every night, and the first node of a new
+//! cluster restores it.
+//!
+//! The replicated state does not record the uploads. A new leader stores the backup once more, which does no harm.
+
+use super::Replica;
+use crate::{
+    logic::{
+        plan::period_begin,
+        seal::Sealer,
+        state::{ClusterBackup, bounded},
+    },
+    model::{
+        backup::{Bucket, DAY_MS, PlainBackup},
+        codec,
+        copies::BucketAccess,
+        ids::Ticket,
+        io::{Effect, Level},
+        limits::EVENT_TEXT_BYTES_MAX,
+        notice::Problem,
+        project::Project,
+        query::{Answer, Written},
+        schedule::Zone,
+        secret::{BACKUP_KEY, SecretName, SecretValue},
+    },
+};
+
+/// The shortest time between two uploads.
+const UPLOAD_AGAIN_MS: u64 = 60_000;
+
+/// The uploads of one leader.
+#[derive(Default)]
+pub(super) struct Uploads {
+    /// The `backup_mark` of the file in the bucket.
+    stored: Option<u64>,
+    /// The id and the mark of the upload that is under way.
+    under_way: Option<(u64, u64)>,
+    not_before: u64,
+    /// Why the last upload has failed.
+    failure: Option<String>,
+}
+
+impl Replica {
+    /// `index`: the backup must contain this log entry.
+    pub(super) fn handle_backup(&mut self, ticket: Ticket, index: u64) {
+        if self.config.keyring.is_none() || self.applied < index {
+            return self.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
+        }
+        match self.plain_backup() {
+            Some(backup) => self.reply(ticket, Answer::Backup(Box::new(backup))),
+            None => self.refuse(ticket, "not_found", "the cluster has no passphrase for backups".into()),
+        }
+    }
+
+    /// `None`: no person has chosen a passphrase.
+    fn plain_backup(&self) -> Option<PlainBackup> {
+        let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &self.config.keyring.as_ref()?.secrets_key);
+        let key = Sealer::new(secrets_key).open(&codec::encode(&name), &self.state.secrets.as_ref()?.get(&name)?.sealed)?;
+        let at_ms = self.clock.reading(self.now.mono);
+        let backup = ClusterBackup::new(self.state.clone(), self.applied, at_ms, SecretValue::new(secrets_key.clone()));
+        Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
+    }
+
+    /// The backup has the secrets of all projects, so it goes only to the bucket of the first project.
+    fn backup_bucket(&self) -> Option<&Bucket> {
+        self.state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !self.state.destroying)
+    }
+
+    fn has_backup_key(&self) -> bool {
+        self.state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
+    }
+
+    /// A number that changes when the bucket needs a new backup: every night, and after a copy of a volume, a new secret or new modules.
+    fn backup_mark(&self) -> u64 {
+        let night = period_begin(self.clock.reading(self.now.mono), DAY_MS, &Zone::parse(&self.config.time_zone).unwrap_or(Zone::UTC));
+        let copies = self.state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
+        let secrets = self.state.secrets.iter().flatten().map(|(_, secret)| secret.changed_ms);
+        let scripts = self.state.projects().filter_map(|project| Some(self.state.script_of(project)?.applied));
+        copies.chain(secrets).chain(scripts).fold(night, |mark, part| mark.rotate_left(7) ^ part)
+    }
+
+    /// Called by the leader after each plan.
+    pub(super) fn upload_backup(&mut self) {
+        let (Some(bucket), Some(leading)) = (self.backup_bucket(), &self.leading) else { return };
+        if leading.uploads.under_way.is_some() || self.now.mono < leading.uploads.not_before || !self.has_backup_key() {
+            return;
+        }
+        let mark = self.backup_mark();
+        if leading.uploads.stored == Some(mark) {
+            return;
+        }
+        // If the bucket's key is missing, the plan reports this.
+        let name = SecretName::new(Project::FIRST, &bucket.key);
+        let Some(key) = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?)) else { return };
+        let access = BucketAccess { folder: Bucket { path: format!("{}/{}", bucket.path, self.state.cluster), ..bucket.clone() }, key };
+        let id = self.call_id(0);
+        let (Some(backup), Some(leading)) = (self.plain_backup(), &mut self.leading) else { return };
+        leading.uploads.under_way = Some((id, mark));
+        self.effects.push_back(Effect::UploadBackup { id, backup: Box::new((access, backup)) });
+    }
+
+    pub(super) fn handle_backup_uploaded(&mut self, id: u64, outcome: Result<(), String>) {
+        let Some(uploads) = self.leading.as_mut().map(|leading| &mut leading.uploads) else { return };
+        let Some((_, mark)) = uploads.under_way.take_if(|(call, _)| *call == id) else { return };
+        let failure = outcome.err().map(|why| bounded(&why, EVENT_TEXT_BYTES_MAX));
+        let is_news = uploads.failure.is_none();
+        let stored = failure.is_none().then_some(mark);
+        *uploads = Uploads { stored, under_way: None, not_before: self.now.mono + UPLOAD_AGAIN_MS, failure };
+        if let Some(problem) = self.backup_problem().filter(|_| is_news) {
+            self.log(Level::Warn, problem.text);
+        }
+    }
+
+    pub(super) fn backup_problem(&self) -> Option<Problem> {
+        let (why, bucket) = (self.leading.as_ref()?.uploads.failure.as_ref()?, self.backup_bucket().filter(|_| self.has_backup_key())?);
+        Some(Problem::new("backup", format!("cannot store the cluster's backup in s3://{}: {why}", bucket.path)))
+    }
+
+    pub(super) fn backup_note(&self) -> Option<String> {
+        let bucket = self.backup_bucket().filter(|_| !self.has_backup_key())?;
+        Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
+    }
+
+    /// Replaces the state as a recovery does, so this node must be alone. `nodes`: how many nodes the cluster is going to have.
+    pub(super) fn handle_restore(&mut self, ticket: Ticket, content: &SecretValue, nodes: u32) {
+        let backup = match ClusterBackup::read(content.as_bytes()) {
+            Ok(backup) => backup,
+            Err(why) => return self.refuse(ticket, "invalid", format!("node {} cannot use the backup: {why}", self.config.name)),
+        };
+        if self.state.is_restored_from(&backup) {
+            return self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done });
+        }
+        if let Some(why) = self.state.why_not_new() {
+            return self.refuse(ticket, "exists", format!("only a new cluster takes a backup, and {why}"));
+        }
+        // An entry that is not applied yet may let a second node in.
+        let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);
+        let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.reply(ticket, Answer::Busy) };
+        // The keyring is durable before the state. If the process ends in between, the cluster is still new and has no use for either key.
+        keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
+        let (mut state, last_index) = (self.state.clone(), self.applied.max(backup.index));
+        self.log(Level::Info, format!("restores the backup of cluster {}", backup.state.cluster));
+        let member = state.restore(self.config.node, backup, nodes);
+        self.continue_alone(ticket, &state, member, last_index);
+    }
+}

@@ -1,0 +1,196 @@
+//! The backup of a whole cluster, and how a new cluster takes its content (`disco backup`, `disco restore`).
+//!
+//! The new cluster keeps its own id, CA, node and machine. So the nodes and machines of the old cluster are strangers to it, and the reverse.
+//! It takes what people have put into the old one: services, scripts, keys, secrets, certificates, and the records of volumes.
+
+use super::State;
+use crate::{
+    logic::seal::Sealer,
+    model::{
+        codec,
+        command::KINDS_KNOWN,
+        container::MountSource,
+        copies::{CopyRecord, LATEST, Repository},
+        ids::{ClusterId, MemberId, NodeId},
+        node::NodeState,
+        secret::SecretValue,
+        service::single_of,
+        units::utc,
+    },
+};
+use minicbor::{Decode, Encode};
+use std::collections::BTreeMap;
+
+/// The content of a backup file, before its encryption.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct ClusterBackup {
+    /// The log index of the state. Keys and modules have indexes as their versions, so the new log must begin after this one.
+    #[n(0)]
+    pub index: u64,
+    /// When the backup was made, in milliseconds since 1970.
+    #[n(1)]
+    pub at_ms: u64,
+    /// `Keyring::secrets_key`: it decrypts the secrets, and the passwords of the volumes' copies are derived from it.
+    #[n(2)]
+    pub secrets_key: SecretValue,
+    #[n(3)]
+    pub state: State,
+}
+
+/// The backup from which a cluster was made.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct Origin {
+    #[n(0)]
+    pub cluster: ClusterId,
+    /// See [`ClusterBackup::index`].
+    #[n(1)]
+    pub index: u64,
+    /// No task is placed before this many nodes are ready. Otherwise all tasks would begin on the first node, and stay there.
+    #[n(2)]
+    pub awaited_nodes: u32,
+}
+
+impl ClusterBackup {
+    pub fn new(mut state: State, index: u64, at_ms: u64, secrets_key: SecretValue) -> ClusterBackup {
+        // A volume that began with the files of a folder does not need them again. They are not in the backup, and tasks would wait for them.
+        let specs = state.services.values_mut().flat_map(|service| service.specs.values_mut());
+        for mount in specs.filter_map(|spec| spec.container.as_mut()).flat_map(|container| &mut container.mounts) {
+            if let (MountSource::Local(files), Some(volumes)) = (&mut mount.source, &state.volumes)
+                && files.volume.as_ref().is_some_and(|name| volumes.by_name.contains_key(name))
+            {
+                files.packed = None;
+            }
+        }
+        ClusterBackup { index, at_ms, secrets_key, state }
+    }
+
+    /// Decodes a backup, and checks that this build can use all of it.
+    ///
+    /// # Errors
+    /// The reason, as text for people.
+    pub fn read(bytes: &[u8]) -> Result<ClusterBackup, String> {
+        let backup: ClusterBackup =
+            codec::decode(bytes).map_err(|_| "it has no backup of a cluster, or one of a newer release of Disco")?;
+        let (state, key) = (&backup.state, backup.secrets_key.as_bytes());
+        if state.kinds_allowed() > KINDS_KNOWN {
+            return Err("a newer release of Disco has made it".into());
+        }
+        let sealer = Sealer::new(key);
+        let has_secrets = state.secrets.iter().flatten().all(|(name, record)| sealer.open(&codec::encode(name), &record.sealed).is_some());
+        let has_specs = state.services.values().all(|service| service.specs.contains_key(&service.version));
+        if key.len() != 32 || !has_secrets || !has_specs || backup.index > u64::MAX / 2 {
+            return Err("its parts do not fit together".into());
+        }
+        Ok(backup)
+    }
+
+    /// The volumes that a restore cannot fill, because they have no copy in a bucket.
+    pub fn volumes_without_copy(&self) -> impl Iterator<Item = &str> {
+        let is_copied = |number: u64| self.state.repositories_of(number).any(|(_, copies)| outlives_cluster(copies));
+        self.state.volumes().filter(move |(_, volume)| !is_copied(volume.number)).map(|(name, _)| name)
+    }
+}
+
+fn outlives_cluster(copies: &Repository) -> bool {
+    copies.node().is_none() && copies.newest.is_some() && !copies.is_over
+}
+
+impl State {
+    pub fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
+        self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
+    }
+
+    /// Why this cluster cannot take a backup. `None`: it is new, and has one node.
+    pub fn why_not_new(&self) -> Option<&'static str> {
+        let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
+        if self.origin.is_some() {
+            Some("it was restored from another backup")
+        } else if self.nodes.len() > 1 || self.instances.len() > 1 {
+            Some("it has more than one node")
+        } else if !self.services.is_empty() || self.script.version != 0 || self.projects.is_some() || self.secrets.is_some() || has_volumes
+        {
+            Some("it has services, secrets or volumes of its own")
+        } else {
+            None
+        }
+    }
+
+    /// Takes the content of a backup. `me`, the only node, gets a new seat, which this returns. `nodes`: see [`Origin::awaited_nodes`].
+    ///
+    /// The code names every field of the state, so that a new field does not compile before its author has decided whether it comes back.
+    pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
+        #[rustfmt::skip]
+        let State {
+            cluster, name, settings, kv, kv_bytes, kinds_in_use, services, tasks, last_task, script, projects, users, volumes, secrets,
+            certificates, dns_names,
+            // These belong to the old nodes and machines, or to the old CA. Only the old managers had the files of pushed images.
+            ca: _, epoch: _, desired_nodes: _, nodes: _, removed: _, next_member: _, instances: _, next_ordinal: _, launches: _, tokens: _,
+            clients: _, events: _, next_event: _, stamp_ms: _, destroying: _, has_too_few_nodes: _, rotation: _, ca_version: _, launch: _,
+            kinds_allowed: _, admins: _, images: _, noticed: _, origin: _,
+        } = backup.state;
+        (self.settings, self.kv, self.kv_bytes, self.script, self.projects) = (settings, kv, kv_bytes, script, projects);
+        (self.services, self.tasks, self.last_task, self.users, self.volumes) = (services, tasks, last_task, users, volumes);
+        (self.secrets, self.certificates, self.dns_names) = (secrets, certificates, dns_names);
+        self.kinds_in_use = self.kinds_in_use.max(kinds_in_use);
+        self.origin = Some(Origin { cluster, index: backup.index, awaited_nodes: nodes });
+        self.count_awaited_nodes(nodes);
+        self.restore_services();
+        self.restore_volumes(cluster);
+        self.event("cluster.recovered", "", &format!("restored from the backup of cluster {name} ({cluster}) of {}", utc(backup.at_ms)));
+        let member = MemberId(self.next_member);
+        self.next_member += 1;
+        self.nodes.entry(me).and_modify(|node| node.member = Some(member));
+        member
+    }
+
+    fn restore_services(&mut self) {
+        self.services.retain(|name, _| single_of(name).is_none());
+        self.services.values_mut().for_each(|service| service.healthy = false);
+        // Finished tasks stay, so that jobs do not run again.
+        let unfinished: Vec<_> = self.tasks.extract_if(.., |_, task| !task.wanted || !task.seen.state.ended()).collect();
+        for (number, task) in unfinished {
+            self.give_up_run(&task.service, number, task.node);
+        }
+        // The terms of the old cluster mean nothing in this one.
+        let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
+        others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
+    }
+
+    /// Each volume stays on its old node, which is not in this cluster. So its services wait for the data, and never get an empty volume.
+    fn restore_volumes(&mut self, from: ClusterId) {
+        let Some(volumes) = &mut self.volumes else { return };
+        (volumes.given_up, volumes.zones, volumes.moving) = Default::default();
+        volumes.repositories.retain(|_, copies| outlives_cluster(copies));
+        for copies in volumes.repositories.values_mut() {
+            copies.origin.get_or_insert(from);
+            // The old cluster may have made further copies after the backup.
+            copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
+            (copies.is_due, copies.failures, copies.problem) = Default::default();
+        }
+        self.forget_unused_copies();
+    }
+
+    /// Forgets the repositories of an earlier cluster whose volumes are gone. Their files stay in the bucket.
+    pub(super) fn forget_unused_copies(&mut self) {
+        let Some(volumes) = self.volumes.as_mut().filter(|_| self.origin.is_some()) else { return };
+        volumes.repositories.retain(|number, copies| {
+            let is_read = volumes.given_up.values().filter_map(|new| new.copy.as_ref()).any(|source| source.repository == *number);
+            let is_present = volumes.by_name.values().any(|volume| volume.number == copies.volume);
+            copies.origin.is_none() || is_read || is_present || volumes.given_up.contains_key(&copies.volume)
+        });
+    }
+
+    /// Ends the wait for nodes if enough are ready. `wanted`: a person who scales to fewer nodes does not want to wait for more.
+    pub(super) fn count_awaited_nodes(&mut self, wanted: u32) {
+        let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
+        if let Some(Origin { awaited_nodes, .. }) = &mut self.origin {
+            *awaited_nodes = Some(wanted.min(*awaited_nodes)).filter(|awaited| *awaited > ready).unwrap_or(0);
+        }
+    }
+
+    /// Why no task may be placed yet in a restored cluster.
+    pub fn waits_for_nodes(&self) -> Option<String> {
+        let awaited = self.origin.as_ref()?.awaited_nodes;
+        (awaited > 0).then(|| format!("the restored cluster waits until {awaited} nodes are ready; `disco scale` sets a lower number"))
+    }
+}

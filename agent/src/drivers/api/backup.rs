@@ -1,0 +1,73 @@
+//! The cluster's own backup: encrypts it for a person or for the bucket, and receives one for a restore.
+
+use super::{Api, logs::Replies, programs};
+use crate::{
+    drivers::{
+        copies::bucket::BucketFiles,
+        helpers,
+        wire::refusal::{into_status, refuse},
+    },
+    model::{
+        backup::PlainBackup,
+        copies::BucketAccess,
+        io::Input,
+        limits::{BACKUP_BYTES_MAX, BACKUP_PIECE_BYTES},
+        query::{Answer, Principal, Request},
+        secret::{BACKUP_KEY, SecretValue},
+    },
+};
+use disco_copies::age;
+use futures_lite::stream;
+use proto::v1;
+use std::{io, sync::Arc};
+use tonic::{Status, Streaming};
+
+/// The backup file, in pieces. `index`: it must contain this log entry.
+///
+/// # Errors
+/// This node is behind, or the cluster has no passphrase.
+pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiece>, Status> {
+    let answer = api.replica.ask(Principal::Admin, Request::Backup { index }).await;
+    let Answer::Backup(backup) = answer else { return Err(into_status(answer)) };
+    let file = helpers::unblock(move || sealed(*backup)).await.map_err(|error| refuse("invalid", error.to_string()))?;
+    let starts = (0..file.len()).step_by(BACKUP_PIECE_BYTES);
+    let piece = move |from: usize| v1::BackupPiece { data: file[from..file.len().min(from + BACKUP_PIECE_BYTES)].to_vec(), nodes: 0 };
+    Ok(Box::pin(stream::iter(starts.map(piece).map(Ok))))
+}
+
+/// Stores the backup in the bucket, and reports the result to the replica as `BackupUploaded`.
+pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
+    let api = api.clone();
+    // The work begins at once on a helper thread, and nothing waits for the future.
+    drop(helpers::unblock(move || {
+        let stored = sealed(backup).and_then(|file| BucketFiles::new(&access, api.copies.clone())?.put_backup(&file));
+        api.replica.report(Input::BackupUploaded { id, outcome: stored.map_err(|error| error.to_string()) });
+    }));
+}
+
+fn sealed(PlainBackup { key, content }: PlainBackup) -> io::Result<Vec<u8>> {
+    let key = age::Key::from_bytes(key.as_bytes());
+    let key = key.ok_or_else(|| io::Error::other(format!("the secret `{BACKUP_KEY}` is no key; `disco backup FILE` sets it")))?;
+    Ok(key.seal(content.as_bytes()))
+}
+
+/// Receives the content of a backup, and gives it to the replica.
+///
+/// # Errors
+/// The content is too large or incomplete, or the cluster is not new.
+pub(super) async fn restore(api: &Api, mut pieces: Streaming<v1::BackupPiece>) -> Result<v1::Done, Status> {
+    let _one_at_a_time =
+        api.snapshots.try_lock().ok_or_else(|| refuse("busy", "this node is already receiving a program or a snapshot"))?;
+    let (mut content, mut nodes) = (Vec::new(), 0);
+    while let Some(piece) = programs::next(&mut pieces).await? {
+        if content.len() + piece.data.len() > BACKUP_BYTES_MAX {
+            return Err(refuse("limit", format!("a backup has at most {BACKUP_BYTES_MAX} bytes")));
+        }
+        content.extend(piece.data);
+        nodes = piece.nodes;
+    }
+    match api.replica.ask(Principal::Admin, Request::Restore { content: SecretValue::new(content), nodes }).await {
+        Answer::Written { .. } => Ok(v1::Done {}),
+        other => Err(into_status(other)),
+    }
+}

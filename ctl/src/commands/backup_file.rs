@@ -1,0 +1,117 @@
+//! `disco backup FILE`: writes the cluster's own backup. `disco restore` reads such a file with [`read`].
+//!
+//! Only this process derives a key from the passphrase. The cluster stores that key as a secret, and encrypts all later backups with it.
+
+use super::{secret, session::ClusterSession};
+use crate::folder::context::replace_file;
+use crate::folder::files::read_whole;
+use crate::terminal::message::{Exit, Failure};
+use crate::terminal::out::Out;
+use crate::terminal::prompt::hidden;
+use crate::terminal::text::{counted, plain, size};
+use agent::drivers::syscall::{Resource, set_soft_limit};
+use agent::logic::state::ClusterBackup;
+use agent::model::limits::BACKUP_BYTES_MAX;
+use agent::model::project::Project;
+use agent::model::secret::BACKUP_KEY;
+use disco_copies::age::{self, Key};
+use proto::v1::{self, project_write::Change};
+use std::io::{ErrorKind, IsTerminal as _, stdin};
+use std::path::{Path, absolute};
+use std::time::Duration;
+
+/// A person who gets the file can try passphrases without a limit.
+const PASSPHRASE_BYTES_MIN: usize = 12;
+const PIECE_MAX: Duration = Duration::from_secs(60);
+
+pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failure> {
+    let what = format!("cannot write the backup {file}");
+    let path = absolute(file).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
+    check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
+    let passphrase = new_passphrase(session.out).await?;
+    let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
+    let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
+    let index = session.client.change(&Project::FIRST, set).await.map_err(|e| e.failure(what.as_str()))?.index;
+    let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
+    let failed = |why: &str| Failure::negative(what.as_str()).because(why);
+    let mut bytes = Vec::new();
+    while bytes.len() <= BACKUP_BYTES_MAX {
+        let piece = proto::with_timeout(PIECE_MAX, pieces.message()).await.ok_or_else(|| failed("the node does not answer any more"))?;
+        let Some(piece) = piece.map_err(|status| failed(status.message()))? else { break };
+        bytes.extend(piece.data);
+    }
+    // An earlier backup is replaced only by one that can be restored.
+    let content =
+        key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or another person has set another passphrase"))?;
+    let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
+    replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
+
+    let state = &backup.state;
+    let nightly = state.script.backups.as_ref().and_then(|backups| backups.bucket.as_ref());
+    let nightly = nightly.map(|bucket| format!("s3://{}/{}/{}", bucket.path, state.cluster, agent::model::backup::FILE));
+    warn(session.out, &backup);
+    if session.out.json {
+        let missing: Vec<&str> = backup.volumes_without_copy().collect();
+        session.out.document(&serde_json::json!({ "index": backup.index, "nightly": nightly, "volumes_without_copy": missing }))?;
+        return Ok(Exit::Done);
+    }
+    session.out.say(format!("{file} ({}) has {}", size(bytes.len() as u64), summary(&backup)));
+    nightly.iter().for_each(|place| session.out.say(format!("every night, a backup with this passphrase goes to {}", plain(place))));
+    Ok(Exit::Done)
+}
+
+/// Refuses to replace another file than a backup, and a folder that does not exist.
+fn check_place(path: &Path) -> Result<(), Failure> {
+    match read_whole(path, BACKUP_BYTES_MAX as u64) {
+        Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(()),
+        Ok(_) => Err(Failure::negative("this file exists, and is no backup").hint("choose another name")),
+        Err(error) if error.kind() == ErrorKind::NotFound && path.parent().is_some_and(Path::is_dir) => Ok(()),
+        Err(error) => Err(Failure::negative("this place cannot be used").caused_by(&error)),
+    }
+}
+
+async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
+    // A core dump would contain the passphrase and all secrets. A process may always lower its own limit.
+    let _ = set_soft_limit(Resource::Core, Some(0));
+    if stdin().is_terminal() { hidden(out, what).await } else { secret::from_stdin() }
+}
+
+async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
+    let first = passphrase(out, "passphrase for this backup and the nightly ones").await?;
+    // `age` reads a passphrase as one line from the terminal.
+    if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {
+        return Err(Failure::negative(format!("the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters"))
+            .hint("without a terminal, `disco` reads it from standard input"));
+    }
+    if stdin().is_terminal() && hidden(out, "the same passphrase again").await? != first {
+        return Err(Failure::negative("the two passphrases differ; nothing was changed"));
+    }
+    Ok(first)
+}
+
+/// Asks for the passphrase, and checks the whole file. Returns the backup, and the bytes from which it was decoded.
+///
+/// # Errors
+/// The file cannot be read or is damaged, or the passphrase is wrong.
+pub(super) async fn read(out: Out, file: &str) -> Result<(ClusterBackup, Vec<u8>), Failure> {
+    let failed = || Failure::negative(format!("cannot use the backup {file}"));
+    let bytes = read_whole(Path::new(file), BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
+    let passphrase = passphrase(out, &format!("passphrase of {file}")).await?;
+    let content = smol::unblock(move || Key::of(&bytes, &passphrase)?.open(&bytes)).await.map_err(|e| failed().caused_by(&e))?;
+    Ok((ClusterBackup::read(&content).map_err(|why| failed().because(why))?, content))
+}
+
+/// ``cluster `lab` with 2 services, 1 secret and 1 volume``
+pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
+    let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_backup_key()).count(), "secret");
+    let (services, volumes) = (counted(state.services.len(), "service"), counted(state.volumes().count(), "volume"));
+    format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
+}
+
+/// Names the volumes whose data a restore cannot bring back.
+pub(super) fn warn(out: Out, backup: &ClusterBackup) {
+    let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
+    if !names.is_empty() {
+        out.say(format!("warning: a restore lacks the data of these volumes, which have no copy in a bucket: {}", plain(&names)));
+    }
+}

@@ -1,0 +1,156 @@
+//! `disco restore FILE`: makes a new cluster as `disco bootstrap` does, with the content of a backup and the newest copies of its volumes.
+//!
+//! Each step can be repeated, so the same command continues after an interruption.
+
+use super::{backup_file, bootstrap};
+use crate::args::Global;
+use crate::cluster::client::{Client, random};
+use crate::cluster::rollout;
+use crate::cluster::status_watch::StatusWatch;
+use crate::folder::context::Context;
+use crate::folder::modules::{self, Modules};
+use crate::project::take_over::Consent;
+use crate::project::{Project, load, ports};
+use crate::provider::site_of;
+use crate::render::volumes::newest;
+use crate::script::hooks::Script;
+use crate::terminal::message::{Exit, Failure};
+use crate::terminal::out::{Out, now_ms};
+use crate::terminal::progress::Progress;
+use crate::terminal::prompt::ask;
+use crate::terminal::text::{age, plain};
+use agent::logic::state::{ClusterBackup, State};
+use agent::model::ids::NodeId;
+use proto::Spawner;
+use proto::v1::{self, write_request::Op};
+use std::collections::BTreeMap;
+
+const CANNOT: &str = "cannot finish the restore; `disco restore FILE` continues it";
+
+pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: bool) -> Result<Exit, Failure> {
+    let context = Context::new(global)?;
+    Script::must_be_there(&context)?;
+    let (backup, content) = backup_file::read(out, file).await?;
+    let mut project = Project::open(context, out, spawner, site_of)?;
+    if let Err(failure) = confirm(&project, &backup, yes).await {
+        project.leave_no_trace();
+        return Err(failure);
+    }
+    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(content));
+    let mut project = bootstrap::run_scripts(project, false).await?;
+    // client.js need not call `scale()`.
+    project.send_backup(1).await?;
+    if let Err(failure) = send_images(&mut project).await {
+        out.say(format!("warning: {}", failure.in_one_line()));
+    }
+    let progress = project.progress;
+    let status = fill_volumes(project.cluster_client()?, &backup.state, progress).await?;
+    project.remember(&status)?;
+    ports::change(project.kind(), &project.context, status.open_ports.as_ref(), |line| progress.line(line));
+
+    let lacks = lacks(&backup.state, &status);
+    let can_run = |service: &&v1::Service| service.roll != "stopped" && !lacks.iter().any(|lack| lack.services.contains(&service.name));
+    let names: Vec<String> = status.services.iter().filter(can_run).map(|service| service.name.clone()).collect();
+    let rolled = rollout::until_rolled(project.cluster_client()?, &names, |words| progress.line(words)).await;
+    if !lacks.is_empty() {
+        let failure = Failure::negative("the cluster is restored, but not all of its data");
+        let failure = lacks.iter().fold(failure, |failure, lack| failure.because(plain(&lack.text)));
+        return Err(failure.hint("the services that need it wait; `disco restore FILE` tries again"));
+    }
+    rolled.map_err(|failure| failure.inside("the cluster is restored, but not all of its services run"))?;
+    bootstrap::show(project).await
+}
+
+async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result<(), Failure> {
+    project.check_may_restore()?;
+    project.out.say(format!("the backup is {} old, and has {}", age(now_ms(), backup.at_ms), backup_file::summary(backup)));
+    backup_file::warn(project.out, backup);
+    let question = "If that cluster still runs, its services will run twice. Restore it on the machines of client.js?";
+    if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
+}
+
+/// Sends the images and files that cluster.js takes from this folder: only the old managers had them. The modules stay those of the backup.
+async fn send_images(project: &mut Project) -> Result<(), Failure> {
+    if !Modules::are_there(&project.context) {
+        return Ok(());
+    }
+    let (own, mut modules) = (modules::project(&project.context)?, Modules::collect(&project.context)?);
+    load::send_local(project, &own, &mut modules).await
+}
+
+/// The volumes that are still on a node of the old cluster.
+fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
+    status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
+}
+
+/// The volumes whose data is arriving from a copy. If a copy has failed, its data is deleted at once.
+fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
+    status.given_up_volumes.iter().filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
+}
+
+/// Lets the cluster fill each volume from its newest copy, and waits until each has its data or has failed. Returns the last status.
+async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
+    let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    for (volume, node) in places(old, &status) {
+        let Some(copies) = newest(volume) else { continue };
+        let request =
+            v1::VolumeFromCopy { name: volume.name.clone(), node: node.id.clone(), repository: copies.repository, import: random() };
+        client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(CANNOT))?;
+        progress.line(format!("{} gets the newest copy of volume {}", node.name, volume.name));
+    }
+    let mut watch = StatusWatch::default();
+    loop {
+        let status = watch.next(client).await.map_err(|e| e.failure(CANNOT))?;
+        if arriving(status).next().is_none() {
+            return Ok(status.clone());
+        }
+    }
+}
+
+/// A node for each volume that has none yet. The volumes of one old node stay together, because a service needs all its volumes on one node.
+/// They go to a node with the old one's labels, and among these to the one with its name, or else to the one with the fewest volumes.
+fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v1::Node)> {
+    let old_node = |volume: &v1::Volume| Some(old.volume(&volume.name)?.node);
+    let placed = status.volumes.iter().chain(arriving(status));
+    let placed = placed.filter_map(|volume| Some((old_node(volume)?, status.nodes.iter().find(|node| node.id == volume.node)?)));
+    let mut successors: BTreeMap<NodeId, &v1::Node> = placed.collect();
+    let mut places: Vec<(&v1::Volume, &v1::Node)> = Vec::new();
+    for volume in unfilled(status).filter(|volume| arriving(status).all(|new| new.name != volume.name)) {
+        let Some(id) = old_node(volume) else { continue };
+        let before = old.nodes.get(&id);
+        let best = status.nodes.iter().filter(|node| node.state == "ready").min_by_key(|node| {
+            let lacks = before.iter().flat_map(|before| &before.labels).filter(|(key, value)| node.labels.get(*key) != Some(value)).count();
+            (lacks, before.is_none_or(|before| before.name != node.name), places.iter().filter(|(_, taken)| taken.id == node.id).count())
+        });
+        places.extend(best.map(|best| (volume, *successors.entry(id).or_insert(best))));
+    }
+    places
+}
+
+/// Data that the restored cluster does not have.
+struct Lack {
+    /// What it is, and what a person can do.
+    text: String,
+    /// The services that wait for it.
+    services: Vec<String>,
+}
+
+fn lacks(old: &State, status: &v1::Status) -> Vec<Lack> {
+    let volumes = unfilled(status).map(|volume| {
+        let name = &volume.name;
+        let text = match newest(volume) {
+            Some(copies) => format!("volume {name} was not filled from its copy: {}", copies.problem),
+            None if name.starts_with('/') => format!("{name} was a folder of an old node: fill it, and run `disco volume rm {name}`"),
+            None => format!(
+                "volume {name} has no copy: `disco volume restore {name} --from FOLDER`, or `disco volume rm {name}` to begin empty"
+            ),
+        };
+        Lack { text, services: volume.used_by.clone() }
+    });
+    let is_there = |name: &str, digest: String| status.images.iter().any(|image| image.name == name && image.digest == digest);
+    let images = old.pushed_images().filter(|(name, image)| !is_there(name, image.digest.to_string())).map(|(name, _)| Lack {
+        text: format!("only the old managers had {name}: send it with `disco image push` or `disco apply`"),
+        services: old.users_of_image(name),
+    });
+    volumes.chain(images.filter(|lack| !lack.services.is_empty())).collect()
+}

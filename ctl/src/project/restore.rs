@@ -1,0 +1,57 @@
+//! The step by which `disco restore` differs from a bootstrap: the first node gets the backup before the cluster grows.
+
+use crate::project::Project;
+use crate::terminal::message::Failure;
+
+/// The step's name in the journal. It begins before the first machine is made, and is done when the cluster has the backup.
+const STEP: &str = "restore";
+
+impl Project {
+    /// Refuses a folder that has a cluster, unless a restore has made it.
+    pub fn check_may_restore(&self) -> Result<(), Failure> {
+        match &self.settled {
+            Some(settled) if !settled.journal.is_new() && !self.is_restored() && !settled.journal.is_unfinished(STEP) => {
+                Err(Failure::negative(format!("this folder has the cluster `{}` already", settled.cluster.name))
+                    .because("a restore makes a new cluster")
+                    .hint("use a new folder with the same client.js; if this cluster is lost for good, `disco destroy` removes the rest of it"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Call this before the steps of client.js. A bootstrap must not continue a restore, because services would begin with empty volumes.
+    ///
+    /// # Errors
+    /// This is such a bootstrap, or the journal cannot be written.
+    pub fn begin_restore(&mut self) -> Result<(), Failure> {
+        match (self.is_restored(), self.backup.is_some()) {
+            (false, true) => self.begin(STEP),
+            (false, false) if self.settled()?.journal.is_unfinished(STEP) => {
+                Err(Failure::negative("the restore of this cluster has not ended")
+                    .hint("`disco restore FILE` continues it, and `disco destroy` gives it up"))
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Gives the backup to the cluster, if this is a restore and has not done so yet. `nodes`: how many nodes the cluster is going to have.
+    ///
+    /// # Errors
+    /// client.js has made no node, or the cluster is neither new nor restored from this backup.
+    pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
+        let Some(content) = self.backup.clone() else { return Ok(()) };
+        if self.client()?.is_none() {
+            self.kind()?.ssh_install(self).await?;
+        }
+        let sent = self.cluster_client()?.restore(&content, nodes).await;
+        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not take the backup")), |()| String::new())?;
+        self.backup = None;
+        self.progress.line("the cluster has the services, keys and secrets of the backup");
+        Ok(())
+    }
+
+    /// Whether this folder's cluster has got a backup.
+    pub fn is_restored(&self) -> bool {
+        self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
+    }
+}

@@ -1,0 +1,55 @@
+//! A storage with the API of S3, which moto simulates. It accepts every key.
+
+use std::{
+    io::{BufRead, BufReader},
+    process::{Child, Command, Stdio},
+};
+
+const LIBRARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/lib.sh");
+/// Prints its port, and ends with its standard input.
+const MOTO: &str = "
+import logging, sys
+from moto.server import ThreadedMotoServer
+logging.getLogger('werkzeug').setLevel(logging.ERROR)
+server = ThreadedMotoServer('127.0.0.1', 0, verbose=False)
+server.start()
+print(server.get_host_and_port()[1], flush=True)
+sys.stdin.read()
+";
+
+pub struct Storage {
+    moto: Child,
+    pub endpoint: String,
+}
+
+impl Storage {
+    pub fn start() -> Storage {
+        let start = ["-c", r#". "$0"; exec "$(cloud_python)" -c "$1""#, LIBRARY, MOTO];
+        let mut moto = Command::new("bash").args(start).stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("bash starts");
+        let port = BufReader::new(moto.stdout.take().expect("it is piped")).lines().map_while(Result::ok).next().expect("moto starts");
+        Storage { moto, endpoint: format!("http://127.0.0.1:{port}") }
+    }
+
+    /// Makes the bucket `copies`, from which everybody may read.
+    pub fn make_bucket(&self) {
+        let url = format!("{}/copies", self.endpoint);
+        ureq::put(&url).send_empty().expect("moto makes the bucket");
+        let policy =
+            r#"{"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "Principal": "*", "Action": "s3:*", "Resource": "*"}]}"#;
+        ureq::put(format!("{url}?policy")).send(policy).expect("moto takes the policy");
+    }
+
+    /// An object of that bucket; with an empty key, the list of its objects. `None`: there is no such object.
+    pub fn get(&self, key: &str) -> Option<Vec<u8>> {
+        let url = format!("{}/copies/{key}", self.endpoint);
+        ureq::get(url.trim_end_matches('/')).call().and_then(|mut answer| answer.body_mut().read_to_vec()).ok()
+    }
+}
+
+impl Drop for Storage {
+    fn drop(&mut self) {
+        // These calls fail if the process has already ended.
+        let _ = self.moto.kill();
+        let _ = self.moto.wait();
+    }
+}

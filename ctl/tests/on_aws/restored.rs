@@ -1,0 +1,63 @@
+//! All machines and the project folder of a cluster are lost. Only its bucket is left.
+
+use crate::{
+    SOON,
+    bucket::Storage,
+    cloud::{Cloud, Project},
+    image::archive,
+    input::{PASSPHRASE, with_line},
+};
+use std::fs;
+
+const SCRIPT: &str = r#"
+export function configure(cluster) {
+  cluster.backups({ to: "s3://copies/lab", endpoint: "ENDPOINT" });
+  cluster.service("db", { image: "./app.tar", stop: { signal: "SIGKILL" }, env: { WORD: secret("db") }, volumes: ["data:/data"] });
+}
+"#;
+
+#[test]
+fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
+    // The moto of the test cloud checks signatures, and computes those of lists of folders wrongly. So the bucket is in another one.
+    let (cloud, storage, files) = (Cloud::start(), Storage::start(), tempfile::tempdir().expect("a temporary folder"));
+    storage.make_bucket();
+    let (image, script) = (archive(files.path(), "page"), SCRIPT.replace("ENDPOINT", &storage.endpoint));
+    let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
+    let typed = |of: &Project, args: &[&str], line: &str| with_line(of.command(args), line).unwrap_or_else(|said| panic!("{said}"));
+    lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
+    lost.write("cluster.js", "export function configure() {}");
+    lost.ok(&["bootstrap", "--yes"]);
+    typed(&lost, &["secret", "set", "s3"], "id:word");
+    typed(&lost, &["secret", "set", "db"], "hunter2");
+    for folder in [&lost, &project] {
+        folder.write("cluster.js", &script);
+        fs::copy(&image, folder.disco_folder().with_file_name("app.tar")).expect("the disk works");
+    }
+    lost.ok(&["apply", "--yes"]);
+    lost.ok(&["kv", "set", "kept", "yes"]);
+    lost.ok(&["exec", "db", "--", "/busybox", "sh", "-c", "echo photo >/data/photo"]);
+    lost.ok(&["volume", "backup", "data"]);
+    typed(&lost, &["backup", "by-hand.age"], PASSPHRASE);
+    let key = format!("lab/{}/cluster.age", lost.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id"));
+    lost.until("the backup is in the bucket", SOON, || storage.get(&key).is_some());
+    fs::write(project.disco_folder().with_file_name("cluster.age"), storage.get(&key).expect("it stays")).expect("the disk works");
+
+    let restore = ["restore", "cluster.age", "--yes"];
+    let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the old cluster still has a machine");
+    assert!(said.contains("must not run twice") && !project.disco_folder().exists(), "{said}");
+    cloud.client().terminate_instances(&[lost.instances().remove(0).id]).expect("EC2 terminates the instance");
+    lost.until("the machine is gone", SOON, || lost.instances().is_empty());
+
+    project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(2)"));
+    println!("{}", typed(&project, &restore, PASSPHRASE));
+    let prints = |args: &[&str]| String::from_utf8_lossy(&project.command(args).output().expect("disco starts").stdout).into_owned();
+    assert_eq!(prints(&["exec", "db", "--", "/busybox", "sh", "-c", "/busybox cat /data/photo; echo $WORD"]), "photo\nhunter2\n");
+    assert_eq!(prints(&["kv", "get", "kept"]), "yes\n");
+    project.ok(&["status"]);
+    assert_eq!(
+        (project.ready(), project.resource_counts(), cloud.instances().len()),
+        (2, [2, 1, 1, 1], 3),
+        "each machine is launched once"
+    );
+    project.ok(&["destroy", "--yes"]);
+}
