@@ -15,6 +15,7 @@ use agent::logic::state::ClusterBackup;
 use std::{fs, path::Path, process::Command};
 
 const SCRIPT: &str = r#"
+export async function init() { return new Cluster({ name: "example", provider: await LocalProvider.init({ name: "l" }) }) }
 export function configure(cluster) {
   cluster.backups({ to: "s3://copies/lab", endpoint: "ENDPOINT" });
   const command = ["/busybox", "sleep", "9999"], stop = { signal: "SIGKILL" };
@@ -57,7 +58,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     storage.make_bucket();
     let (image, script) = (archive(files.path(), "page"), SCRIPT.replace("ENDPOINT", &storage.endpoint));
     let old = folder(&image);
-    old.write("cluster.js", "export function configure() {}");
+    old.write("cluster.js", &script.replace("cluster.service", "if (false) cluster.service"));
     old.ok(&["bootstrap", "--yes"]);
     typed(&old, &["secret", "set", "s3"], "id:word");
     typed(&old, &["secret", "set", "db"], "hunter2");

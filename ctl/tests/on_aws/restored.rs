@@ -10,6 +10,7 @@ use crate::{
 use std::fs;
 
 const SCRIPT: &str = r#"
+export async function init() { return new Cluster({ name: "example", provider: await AwsProvider.init({ name: "aws", region: "eu-central-1" }) }) }
 export function configure(cluster) {
   cluster.backups({ to: "s3://copies/lab", endpoint: "ENDPOINT" });
   cluster.service("db", { image: "./app.tar", stop: { signal: "SIGKILL" }, env: { WORD: secret("db") }, volumes: ["data:/data"] });
@@ -25,7 +26,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
     let typed = |of: &Project, args: &[&str], line: &str| with_line(of.command(args), line).unwrap_or_else(|said| panic!("{said}"));
     lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
-    lost.write("cluster.js", "export function configure() {}");
+    lost.write("cluster.js", &script.replace("cluster.service", "if (false) cluster.service"));
     lost.ok(&["bootstrap", "--yes"]);
     typed(&lost, &["secret", "set", "s3"], "id:word");
     typed(&lost, &["secret", "set", "db"], "hunter2");
