@@ -64,6 +64,7 @@ async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> 
     let options = script.init(ops).await?;
     {
         let mut project = ops.project().await;
+        project.check_restored_name(&options.name)?;
         site_of(&options.provider)?.pick_up(&mut project, &options).await?;
         if project.skips_steps {
             return Ok(());

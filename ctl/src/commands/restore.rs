@@ -9,6 +9,7 @@ use crate::cluster::rollout;
 use crate::cluster::status_watch::StatusWatch;
 use crate::folder::context::Context;
 use crate::folder::modules::{self, Modules};
+use crate::project::restore::Backup;
 use crate::project::take_over::Consent;
 use crate::project::{Project, load, ports};
 use crate::provider::site_of;
@@ -36,7 +37,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
         project.leave_no_trace();
         return Err(failure);
     }
-    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(content));
+    (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(Backup { name: backup.state.name.clone(), content }));
     let mut project = bootstrap::run_scripts(project, false).await?;
     // client.js need not call `scale()`.
     project.send_backup(1).await?;

@@ -6,7 +6,7 @@ pub mod admission;
 pub mod load;
 pub mod options;
 pub mod ports;
-mod restore;
+pub mod restore;
 pub mod steps;
 pub mod take_over;
 
@@ -47,8 +47,8 @@ pub struct Project {
     pub consent: Consent,
     /// Set by a takeover of machines that `scale()` could end: `disco bootstrap` then runs no step of client.js, which may be a new file.
     pub skips_steps: bool,
-    /// The decrypted backup of `disco restore`, until the cluster has it.
-    pub backup: Option<Vec<u8>>,
+    /// Set by `disco restore`, until the cluster has the backup.
+    pub backup: Option<restore::Backup>,
     sites: Sites,
     /// Opened by the first call of [`Project::client`].
     client: Option<Client>,

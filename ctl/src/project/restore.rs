@@ -2,11 +2,29 @@
 
 use crate::project::Project;
 use crate::terminal::message::Failure;
+use crate::terminal::text::plain;
 
 /// The step's name in the journal. It begins before the first machine is made, and is done when the cluster has the backup.
 const STEP: &str = "restore";
 
+#[derive(Clone)]
+pub struct Backup {
+    /// The name of its cluster.
+    pub name: String,
+    /// The decrypted file.
+    pub content: Vec<u8>,
+}
+
 impl Project {
+    /// Refuses another name in client.js than that of the backup's cluster: cluster.js runs only in the cluster that it names.
+    pub fn check_restored_name(&self, name: &str) -> Result<(), Failure> {
+        let Some(wanted) = self.backup.as_ref().filter(|backup| backup.name != name).map(|backup| plain(&backup.name)) else {
+            return Ok(());
+        };
+        Err(Failure::negative(format!("the backup is of cluster `{wanted}`, but client.js says `{name}`"))
+            .hint("write the same name in client.js"))
+    }
+
     /// Refuses a folder that has a cluster, unless a restore has made it.
     pub fn check_may_restore(&self) -> Result<(), Failure> {
         match &self.settled {
@@ -39,7 +57,7 @@ impl Project {
     /// # Errors
     /// client.js has made no node, or the cluster is neither new nor restored from this backup.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
-        let Some(content) = self.backup.clone() else { return Ok(()) };
+        let Some(Backup { content, .. }) = self.backup.clone() else { return Ok(()) };
         if self.client()?.is_none() {
             self.kind()?.ssh_install(self).await?;
         }

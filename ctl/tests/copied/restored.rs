@@ -93,10 +93,12 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     refused(&new, &["restore", cut.to_str().expect("it is text"), "--yes"], PASSPHRASE, "damaged");
     refused(&new, &restore, "another passphrase", "passphrase is wrong");
     refused(&old, &restore, PASSPHRASE, "has the cluster `example` already");
+    let client = fs::read_to_string(new.path().join("client.js")).expect("the folder has it");
+    new.write("client.js", &client.replace("example", "other"));
+    refused(&new, &restore, PASSPHRASE, "the backup is of cluster `example`");
     assert!(!new.path().join(".disco").exists());
 
     // The restore is interrupted when the first node runs.
-    let client = fs::read_to_string(new.path().join("client.js")).expect("the folder has it");
     new.write("client.js", &client.replace("await cluster.scale", "throw new Error('cut'); await cluster.scale"));
     refused(&new, &restore, PASSPHRASE, "cut");
     new.write("client.js", &client);
@@ -112,7 +114,11 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     );
     assert_eq!(new.ok(&["kv", "get", "b"]).trim_end(), value);
     let web = new.tasks("web");
-    assert!(web.len() == 2 && web[0].node != web[1].node, "the backup counts, not this folder's cluster.js, and tasks are spread");
+    assert!(
+        web.len() == 2 && web[0].node != web[1].node,
+        "the backup counts, not this folder's cluster.js, and tasks are spread: {}",
+        new.tell()
+    );
     assert_eq!((new.instances().len(), volumes(&new).len()), (2, 2), "{}", new.ok(&["volume", "ls"]));
     let password = |project: &Project| project.ok(&["volume", "password", "data"]);
     assert_eq!(password(&new), password(&old));

@@ -4,8 +4,6 @@
 #[path = "../common/bucket.rs"]
 mod bucket;
 mod cloud;
-#[path = "../common/image.rs"]
-mod image;
 #[path = "../common/input.rs"]
 mod input;
 mod killed;

@@ -4,16 +4,16 @@ use crate::{
     SOON,
     bucket::Storage,
     cloud::{Cloud, Project},
-    image::archive,
     input::{PASSPHRASE, with_line},
 };
+use serde_json::Value;
 use std::fs;
 
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: "example", provider: await AwsProvider.init({ name: "aws", region: "eu-central-1" }) }) }
 export function configure(cluster) {
   cluster.backups({ to: "s3://copies/lab", endpoint: "ENDPOINT" });
-  cluster.service("db", { image: "./app.tar", stop: { signal: "SIGKILL" }, env: { WORD: secret("db") }, volumes: ["data:/data"] });
+  cluster.service("db", { command: ["sleep", "9999"], env: { WORD: secret("db") } });
 }
 "#;
 
@@ -22,7 +22,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     // The moto of the test cloud checks signatures, and computes those of lists of folders wrongly. So the bucket is in another one.
     let (cloud, storage, files) = (Cloud::start(), Storage::start(), tempfile::tempdir().expect("a temporary folder"));
     storage.make_bucket();
-    let (image, script) = (archive(files.path(), "page"), SCRIPT.replace("ENDPOINT", &storage.endpoint));
+    let script = SCRIPT.replace("ENDPOINT", &storage.endpoint);
     let (lost, project) = (Project::new(&cloud), Project::new(&cloud));
     let typed = |of: &Project, args: &[&str], line: &str| with_line(of.command(args), line).unwrap_or_else(|said| panic!("{said}"));
     lost.write("client.js", &lost.read("client.js").replace("scale(3)", "scale(1)"));
@@ -30,13 +30,12 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     lost.ok(&["bootstrap", "--yes"]);
     typed(&lost, &["secret", "set", "s3"], "id:word");
     typed(&lost, &["secret", "set", "db"], "hunter2");
-    for folder in [&lost, &project] {
-        folder.write("cluster.js", &script);
-        fs::copy(&image, folder.disco_folder().with_file_name("app.tar")).expect("the disk works");
-    }
+    [&lost, &project].iter().for_each(|folder| folder.write("cluster.js", &script));
     lost.ok(&["apply", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);
-    lost.ok(&["exec", "db", "--", "/busybox", "sh", "-c", "echo photo >/data/photo"]);
+    // The test machines cannot run containers, so no service uses this volume. `copied/restored.rs` has such a service.
+    fs::write(files.path().join("photo"), "photo").expect("the disk works");
+    lost.ok(&["volume", "import", "data", files.path().to_str().expect("the path is text")]);
     lost.ok(&["volume", "backup", "data"]);
     typed(&lost, &["backup", "by-hand.age"], PASSPHRASE);
     let key = format!("lab/{}/cluster.age", lost.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id"));
@@ -52,7 +51,10 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(2)"));
     println!("{}", typed(&project, &restore, PASSPHRASE));
     let prints = |args: &[&str]| String::from_utf8_lossy(&project.command(args).output().expect("disco starts").stdout).into_owned();
-    assert_eq!(prints(&["exec", "db", "--", "/busybox", "sh", "-c", "/busybox cat /data/photo; echo $WORD"]), "photo\nhunter2\n");
+    assert_eq!(prints(&["exec", "db", "--", "sh", "-c", "echo $WORD"]), "hunter2\n");
+    let volume: Value = serde_json::from_str(&prints(&["volume", "inspect", "data", "--json"])).expect("the output is JSON");
+    let read = format!("cat {}/photo", volume["path"].as_str().expect("it has a path"));
+    assert_eq!(project.instances().iter().map(|instance| cloud.prints(&instance.id, &read)).collect::<String>(), "photo");
     assert_eq!(prints(&["kv", "get", "kept"]), "yes\n");
     project.ok(&["status"]);
     assert_eq!(

@@ -44,7 +44,12 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
     let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
-    agreed.map(Some).map_err(|failure| failure.because("a second cluster in this region needs another name in client.js"))
+    let second = if project.backup.is_some() {
+        "to try a restore beside it, use another region"
+    } else {
+        "a second cluster in this region needs another name in client.js"
+    };
+    agreed.map(Some).map_err(|failure| failure.because(second))
 }
 
 /// Refuses `disco destroy` after a failed takeover: the person may only want to clean up the folder.

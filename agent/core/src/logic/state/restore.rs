@@ -13,13 +13,18 @@ use crate::{
         copies::{CopyRecord, LATEST, Repository},
         ids::{ClusterId, MemberId, NodeId},
         node::NodeState,
+        project::Project,
         secret::SecretValue,
         service::single_of,
         units::utc,
     },
 };
 use minicbor::{Decode, Encode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// In place of `ScriptRecord::digest` if a backup has changed the project's services. The next declaration of the same modules then counts
+/// as a repeated one, so that it does not undo what people have changed by hand.
+pub(super) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -52,15 +57,7 @@ pub struct Origin {
 
 impl ClusterBackup {
     pub fn new(mut state: State, index: u64, at_ms: u64, secrets_key: SecretValue) -> ClusterBackup {
-        // A volume that began with the files of a folder does not need them again. They are not in the backup, and tasks would wait for them.
-        let specs = state.services.values_mut().flat_map(|service| service.specs.values_mut());
-        for mount in specs.filter_map(|spec| spec.container.as_mut()).flat_map(|container| &mut container.mounts) {
-            if let (MountSource::Local(files), Some(volumes)) = (&mut mount.source, &state.volumes)
-                && files.volume.as_ref().is_some_and(|name| volumes.by_name.contains_key(name))
-            {
-                files.packed = None;
-            }
-        }
+        state.forget_first_contents();
         ClusterBackup { index, at_ms, secrets_key, state }
     }
 
@@ -96,6 +93,25 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
+    /// A volume that began with the files of a folder does not need them again. They are not in the backup, and tasks would wait for them.
+    fn forget_first_contents(&mut self) {
+        let mut changed = BTreeSet::new();
+        for service in self.services.values_mut() {
+            let containers = service.specs.values_mut().filter_map(|spec| spec.container.as_mut());
+            for mount in containers.flat_map(|container| &mut container.mounts) {
+                if let (MountSource::Local(files), Some(volumes)) = (&mut mount.source, &self.volumes)
+                    && files.volume.as_ref().is_some_and(|name| volumes.by_name.contains_key(name))
+                    && files.packed.take().is_some()
+                {
+                    changed.insert(Project::of(&service.name));
+                }
+            }
+        }
+        for project in changed {
+            self.script_mut(&project).into_iter().for_each(|script| script.digest = UNKNOWN_DIGEST);
+        }
+    }
+
     pub fn is_restored_from(&self, backup: &ClusterBackup) -> bool {
         self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
     }

@@ -1,6 +1,6 @@
 //! A project's script: its modules by version, their declaration, and the error of the last run.
 
-use super::{State, apply::Outcome, events::bounded, projects::no_project, services};
+use super::{State, apply::Outcome, events::bounded, projects::no_project, restore::UNKNOWN_DIGEST, services};
 use crate::model::{
     codec,
     digest::Digest,
@@ -82,12 +82,15 @@ impl State {
         }
         let digest = digest(&declaration);
         let (first, new_modules) = (script.applied == 0, script.applied != version);
-        let repeated = !new_modules && script.digest == digest;
+        let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         if !repeated && let Err(why) = self.check_declaration(project, &declaration) {
             return Outcome::refused("invalid", why);
         }
         if let Some(script) = self.script_mut(project) {
             script.error.clear();
+            if repeated {
+                script.digest = digest;
+            }
         }
         if repeated {
             return Outcome::Done;
