@@ -45,7 +45,10 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     let restore = ["restore", "cluster.age", "--yes"];
     let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the old cluster still has a machine");
     assert!(said.contains("must not run twice") && !project.disco_folder().exists(), "{said}");
-    cloud.client().terminate_instances(&[lost.instances().remove(0).id]).expect("EC2 terminates the instance");
+    // The test cloud ends a machine some time after the call. Until then, its node could launch another one.
+    let machine = lost.instances().remove(0).id;
+    assert_eq!(cloud.prints(&machine, "systemctl stop disco && echo stopped"), "stopped\n");
+    cloud.client().terminate_instances(&[machine]).expect("EC2 terminates the instance");
     lost.until("the machine is gone", SOON, || lost.instances().is_empty());
 
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(2)"));
