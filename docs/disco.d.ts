@@ -162,8 +162,9 @@ declare class Cluster {
   stack(stack: Stack): void;
   /** In configure(): how this volume is copied (docs/backups.md). Default: every night; `false`: only by `disco volume backup`.
    *  `every`: default "1d", at least "15m". `before`: a command that runs in the volume's service first. `pause`: how long the services may be
-   *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out. */
-  volume(name: string, options: { backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+   *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out.
+   *  `size`: the most that the volume may take, at least "16MiB" (docs/containers.md). Its node needs root. A change restarts its services. */
+  volume(name: string, options: { size?: Size; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /** In configure(): where the copies of this project's volumes go; default "node". `endpoint`: default Amazon's for `region`, whose default is
    *  "us-east-1". `key`: holds ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3"). `rate`: bytes a second for each copy; default "20MiB". */
   backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size }): void;

@@ -109,19 +109,18 @@ impl End {
 
     /// Runs a task of the service `web` to its end.
     async fn run(&self, number: u64, script: &str) {
-        let command = ["/bin/sh", "-c", script].map(str::to_owned).into();
-        let spec = ServiceSpec { command, ..ServiceSpec::default() };
         let order = TaskOrder {
             number: TaskNumber(number),
             service: "web".into(),
             version: 1,
             wanted: true,
-            spec,
+            spec: ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() },
             hold: None,
             user: None,
             volumes: vec![],
             link_ports: Default::default(),
             drains: false,
+            sizes: Default::default(),
         };
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
@@ -424,6 +423,7 @@ fn status(places: &[(NodeId, String)]) -> StatusView {
         wrong_clocks: vec![],
         volumes: vec![],
         given_up_volumes: vec![],
+        volume_sizes: Default::default(),
         task_users: Default::default(),
         unreachable: Default::default(),
         images: vec![],

@@ -23,6 +23,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         volumes: vec![],
         link_ports: Default::default(),
         drains: false,
+        sizes: Default::default(),
     }
 }
 

@@ -11,6 +11,7 @@ mod network;
 mod rig;
 mod rootless;
 mod runners;
+mod sizes;
 
 use agent::model::task::Exit;
 use rig::{Ground, HOST, busybox, order, port, shell};

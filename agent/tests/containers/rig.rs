@@ -454,6 +454,7 @@ pub fn order(number: u64, command: &[&str], change: impl FnOnce(&mut ServiceSpec
         volumes: Vec::new(),
         link_ports: Default::default(),
         drains: false,
+        sizes: Default::default(),
     }
 }
 

@@ -202,6 +202,7 @@ pub fn order(number: u64, command: &[&str]) -> TaskOrder {
         volumes: vec![],
         link_ports: Default::default(),
         drains: false,
+        sizes: Default::default(),
     }
 }
 

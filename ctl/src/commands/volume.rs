@@ -76,7 +76,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     }
     let mut found = Vec::new();
     for copies in &volume.copies {
-        let ask = v1::VolumeAsk { name: volume.name.clone(), number: copies.repository, work: "password".into(), node: String::new() };
+        let ask = v1::VolumeAsk { name: volume.name.clone(), number: copies.repository, work: "password".into(), ..Default::default() };
         let (_input, inputs) = async_channel::bounded(1);
         let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(what.as_str()))?;
         match replies.message().await {
@@ -104,7 +104,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
 }
 
 async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::VolumeData, Failure> {
-    let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), node: String::new() };
+    let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), ..Default::default() };
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
     let failed = "its node does not say how much data it has";

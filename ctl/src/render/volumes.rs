@@ -91,6 +91,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
         lines.push(("path", data.path.clone()));
         lines.push(("data", if data.exists { amount(data) } else { "none: no task has used it yet".into() }));
     }
+    lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {

@@ -5,6 +5,7 @@ mod bucket;
 mod common;
 mod killed;
 mod options;
+mod sizes;
 #[path = "../live_services/tasks.rs"]
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;

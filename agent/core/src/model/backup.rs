@@ -1,7 +1,7 @@
-//! What cluster.js says about the copies of a project's volumes. Without it, each volume is copied to another node every night.
+//! What cluster.js says about a project's volumes and their copies. Without it, each volume is copied to another node every night.
 
 use super::{
-    limits::{COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, VOLUMES_MAX},
+    limits::{COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX},
     secret::is_secret_name,
     units::{duration, size},
 };
@@ -25,6 +25,10 @@ pub struct Backups {
     /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
+    /// The most bytes that volumes may take, by their names.
+    #[n(11)]
+    #[cbor(default)]
+    pub sizes: BTreeMap<String, u64>,
 }
 
 /// How one volume is copied.
@@ -71,8 +75,11 @@ impl Backups {
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
     pub fn check(&self) -> Result<(), String> {
-        if self.volumes.len() > VOLUMES_MAX {
+        if self.volumes.len().max(self.sizes.len()) > VOLUMES_MAX {
             return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
+        }
+        if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
+            return Err(format!("`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)));
         }
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
             return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));

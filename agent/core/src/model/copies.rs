@@ -234,6 +234,8 @@ pub struct CopyOrder {
     pub is_to_prove: bool,
     /// The volume has no copy yet in any repository.
     pub is_first: bool,
+    /// The most bytes that the volume may take.
+    pub size: Option<u64>,
     pub how: Backup,
     /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
     pub task: Option<String>,

@@ -251,6 +251,9 @@ pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Volumes of all projects.
 pub const VOLUMES_MAX: usize = 256;
+/// The range of a volume's `size`. ext4 takes a third of the smallest one for itself, and has no files of 16 TiB.
+pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
+pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Folders with copies of volumes on all nodes together.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// Nodes that keep copies of the same volume. If a new copy goes to one more, the oldest copies are deleted.

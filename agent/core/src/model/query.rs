@@ -368,6 +368,8 @@ pub struct StatusView {
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,
     pub given_up_volumes: Vec<GivenUpVolume>,
+    /// The declared sizes of the volumes above, by their names.
+    pub volume_sizes: BTreeMap<String, u64>,
     pub images: Vec<ImageView>,
     pub certificates: Vec<CertificateView>,
 }

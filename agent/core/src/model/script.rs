@@ -76,7 +76,7 @@ pub struct Declaration {
     #[n(2)]
     #[cbor(default)]
     pub settings: SettingsChange,
-    /// How volumes are copied. `None`: the script says nothing about this.
+    /// The sizes of volumes, and how they are copied. `None`: the script says nothing about this.
     #[n(3)]
     pub backups: Option<Box<Backups>>,
 }
@@ -118,6 +118,7 @@ impl Declaration {
         if let Some(backups) = &mut backups {
             backups.volumes =
                 core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.full_name(&name), how)).collect();
+            backups.sizes = core::mem::take(&mut backups.sizes).into_iter().map(|(name, size)| (project.full_name(&name), size)).collect();
         }
         Declaration { services: services.collect(), backups, ..self }
     }

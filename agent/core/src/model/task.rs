@@ -236,6 +236,10 @@ pub struct TaskOrder {
     #[n(9)]
     #[cbor(default)]
     pub drains: bool,
+    /// The most bytes that each volume may take, by its number. Volumes without a limit are missing here.
+    #[n(18)]
+    #[cbor(default)]
+    pub sizes: BTreeMap<u64, u64>,
 }
 
 /// The image of a service's next version. The node of the present task fetches it before an update stops this task.

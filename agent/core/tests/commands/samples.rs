@@ -460,7 +460,8 @@ fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
 fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
     let backup = Backup { every_ms: Some(3_600_000), before: vec!["sync".into()], pause_ms: 5, skip: vec!["tmp".into()] };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
-    let backups = Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20) }));
+    let sizes = [("data".into(), 1 << 30)].into();
+    let backups = Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20), sizes }));
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration { services, keys: texts("colour"), settings, backups };
     Command::Declare { version: 7, declaration: Box::new(declaration) }

@@ -11,5 +11,6 @@ mod public;
 mod rolls;
 mod schedules;
 mod single;
+mod sizes;
 mod state;
 mod volumes;

@@ -147,7 +147,7 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
 async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let broken =
         |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-    let child = Arc::new(api.runner.volume(ask.name, ask.number, VolumeWork::Copy).await.map_err(broken)?);
+    let child = Arc::new(api.runner.volume(ask.name, ask.number, VolumeWork::Copy, None).await.map_err(broken)?);
     let writer = child.clone();
     let pass = async move {
         while let Ok(v1::VolumeInput { input: Some(In::Data(piece)) }) = pieces.recv().await {
@@ -250,7 +250,7 @@ async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
 }
 
 async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Status> {
-    let ask = |work: &str, number| v1::VolumeAsk { name: order.name.clone(), number, work: work.into(), node: String::new() };
+    let ask = |work: &str, number| v1::VolumeAsk { name: order.name.clone(), number, work: work.into(), ..Default::default() };
     prepare(api, order).await?;
     let mut keeper = match &order.keeper {
         Access::Node(node) => Side::open(api, node, ask(KEEP, order.repository)).await?,

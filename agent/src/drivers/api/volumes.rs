@@ -98,7 +98,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), node: String::new() };
+        let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), ..Default::default() };
         let done = on_node(api.clone(), (node, address), ask, nothing()).await;
         if let Err(why) = &done {
             log::warn!("cannot delete the data of a volume that was given up, or its copies: {}", why.message());
@@ -171,7 +171,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
         };
         let broken =
             |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-        let connection = api.runner.volume(ask.name, ask.number, work).await.map_err(broken)?;
+        let connection = api.runner.volume(ask.name, ask.number, work, ask.size).await.map_err(broken)?;
         if work == VolumeWork::Fill {
             let mut is_complete = false;
             while let Ok(piece) = pieces.recv().await {
@@ -219,8 +219,8 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
     write(&api, principal.clone(), Op::VolumeImport(begin)).await?;
     let status = api.leaders_status(principal.clone()).await?;
     let new = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
-    let number = new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?.number;
-    let arrived = on_node(api.clone(), (node, address), v1::VolumeAsk { number, work: FILL.into(), ..ask }, pieces).await;
+    let v1::Volume { number, size, .. } = *new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
+    let arrived = on_node(api.clone(), (node, address), v1::VolumeAsk { number, size, work: FILL.into(), ..ask }, pieces).await;
     let done = match arrived {
         Ok(data) => {
             let restore = v1::VolumeRestore { number, replace, import: Some(import) };

@@ -11,7 +11,7 @@ use crate::{
         runner::{
             copying::{PAUSE, RESUME, YES, enter_group},
             layers,
-            volume_data::{COPY_LOCK, beside, look},
+            storage::{COPY_LOCK, beside, is_awaited, look, sized},
         },
         syscall,
     },
@@ -52,10 +52,16 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
-    let (mut files, mut runner) = (Files { stream: files.into(), is_full: false }, UnixStream::from(runner));
+    let (mut files, mut runner) = (Files { stream: files.into(), is_full: false, lock: None }, UnixStream::from(runner));
     let Ok(Some(order)) = receive::<ChildOrder>(&mut files.stream) else { return ExitCode::FAILURE };
     let outcome = carry_out(&order, &path, &mut files, &mut runner);
-    let outcome = outcome.unwrap_or_else(if files.is_full { CopyOutcome::Full } else { CopyOutcome::Failed });
+    let outcome = outcome.unwrap_or_else(|why| match files.is_full {
+        _ if files.must_give_way() => CopyOutcome::Busy,
+        true => CopyOutcome::Full(why),
+        false => CopyOutcome::Failed(why),
+    });
+    // The last message may have to wait behind data.
+    files.lock = None;
     if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
@@ -69,10 +75,13 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         Err(TryLockError::WouldBlock) => return Ok(CopyOutcome::Busy),
         Err(TryLockError::Error(error)) => return Err(format!("cannot lock the volume: {error}")),
     }
+    files.lock = Some(lock);
+    let size = order.size.filter(|_| order.fill_from.is_some());
+    let path = &sized::enter(path, size).map_err(|error| error.to_string())?;
     if let Some(snapshot) = &order.fill_from {
         // If the leader did not get the answer, it asks again.
         if !path.exists() {
-            fill(path, files, &secret, snapshot, order.is_move)?;
+            fill(path, files, &secret, snapshot, order.is_move).map_err(|why| sized::with_size(why, size))?;
         }
         return Ok(CopyOutcome::Filled);
     }
@@ -121,7 +130,7 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
         return Ok(());
     }
-    let (room, data) = (files.room().map_err(cannot)?, look(path));
+    let (room, data) = (files.room().map_err(cannot)?, look(path).map_err(|error| error.to_string())?);
     let gib = |bytes: u64| bytes.div_ceil(1 << 30);
     if data.bytes > room / 2 {
         files.is_full = true;
@@ -182,10 +191,20 @@ struct Files {
     stream: UnixStream,
     /// The keeper has too little room.
     is_full: bool,
+    /// The lock of the volume, once this process has it.
+    lock: Option<File>,
 }
 
 impl Files {
+    /// Whether a task waits to change the volume's size.
+    fn must_give_way(&self) -> bool {
+        self.lock.as_ref().is_some_and(is_awaited)
+    }
+
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
+        if self.must_give_way() {
+            return Err(io::Error::other("the size of the volume changes"));
+        }
         send(&mut self.stream, &FromChild::Ask(ask))
     }
 

@@ -43,6 +43,9 @@ pub struct ChildOrder {
     pub pause_ms: u64,
     #[n(9)]
     pub skip: Vec<String>,
+    /// The most bytes that a volume may take which is filled.
+    #[n(18)]
+    pub size: Option<u64>,
 }
 
 impl ChildOrder {
@@ -59,6 +62,7 @@ impl ChildOrder {
             is_move: step.is_some(),
             pause_ms: how.pause_ms,
             skip: how.skip,
+            size: order.size,
         }
     }
 }

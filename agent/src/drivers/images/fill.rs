@@ -8,7 +8,11 @@ use super::{
     unpack::{Limited, Unfinished, enter},
 };
 use crate::drivers::{
-    runner::{layers, volume_data, wire::VolumeAnswer},
+    runner::{
+        layers,
+        storage::{self, COPY_LOCK, beside, sized},
+        wire::VolumeAnswer,
+    },
     syscall::{self, Fork},
 };
 use std::{
@@ -23,7 +27,7 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// `arguments`: the path that the volume gets. The folder around it exists.
+/// `arguments`: the path that the volume gets, and its size in bytes if it has one. The folder around it exists.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(mut daemon), Some(path)) =
@@ -31,15 +35,19 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     else {
         return ExitCode::FAILURE;
     };
-    let answer = match fill(&path, &daemon) {
-        Ok(()) => VolumeAnswer::Data(volume_data::look(&path)),
-        Err(error) => VolumeAnswer::Refused(error.to_string()),
+    let size = arguments.next().and_then(|bytes| bytes.to_str()?.parse().ok());
+    let answer = match fill(&path, size, &daemon).and_then(|()| storage::look(&path)) {
+        Ok(data) => VolumeAnswer::Data(data),
+        Err(error) => VolumeAnswer::Refused(sized::with_size(error.to_string(), size)),
     };
     if send(&mut daemon, &answer).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-fn fill(path: &Path, from: &UnixStream) -> io::Result<()> {
-    let new = path.with_file_name(format!(".{}.new", path.file_name().unwrap_or_default().to_string_lossy()));
+fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
+    // The child watches the free space of the node's disk through this file. A folder would lead it to the other volumes.
+    let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
+    let path = &sized::enter(volume, size)?;
+    let new = beside(path, "new");
     layers::delete(&new)?;
     fs::create_dir(&new)?;
     let unfinished = Unfinished { folder: File::open(&new)?, path: new.clone() };
@@ -48,7 +56,7 @@ fn fill(path: &Path, from: &UnixStream) -> io::Result<()> {
         Fork::Parent { child } => child,
         Fork::Child => {
             drop(messages);
-            exit(read_archive(unfinished, from, sender).map_or(1, |()| 0))
+            exit(read_archive(unfinished, from, disk, sender).map_or(1, |()| 0))
         }
     };
     drop(sender);
@@ -71,9 +79,9 @@ fn fill(path: &Path, from: &UnixStream) -> io::Result<()> {
 }
 
 /// The work of the child process. Sends the parent process the reason for a failure, or `None`.
-fn read_archive(unfinished: Unfinished, from: &UnixStream, mut sender: PipeWriter) -> io::Result<()> {
+fn read_archive(unfinished: Unfinished, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
     let filled = enter(unfinished).and_then(|root| {
-        let archive = BufReader::with_capacity(64 * 1024, Limited::new(from, root.try_clone()?, u64::MAX));
+        let archive = BufReader::with_capacity(64 * 1024, Limited::new(from, disk, u64::MAX));
         Tree::of_volume(OwnedFd::from(root), &mut |_| Ok(())).fill(archive)
     });
     send(&mut sender, &filled.err().map(|error| error.to_string()))

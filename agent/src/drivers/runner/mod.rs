@@ -33,12 +33,13 @@ mod running;
 mod scope;
 mod stage;
 mod start;
+pub mod storage;
 mod supervisor;
 pub mod sweep;
 mod usage;
 pub mod user;
 pub mod user_namespace;
-pub mod volume_data;
+mod volume_data;
 mod waiting;
 mod watch;
 pub mod wire;
@@ -307,10 +308,10 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
             wire::send(&mut &*stream, &missing.await).await
         }
         Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &messages).await,
-        Ok(Some(Request::Volume { cluster, name, number, work })) => {
+        Ok(Some(Request::Volume { cluster, name, number, work, size })) => {
             let _ = messages.send(Message::Unpacking).await;
             let runner = layers.parent().unwrap_or(&layers);
-            let served = volume_data::serve(runner, &stream, cluster, (&name, number), work, &messages).await;
+            let served = volume_data::serve(runner, &stream, cluster, (&name, number), (work, size), &messages).await;
             let _ = messages.send(Message::ExecOver).await;
             served
         }

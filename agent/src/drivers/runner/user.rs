@@ -159,6 +159,7 @@ mod tests {
                 volumes: vec![],
                 link_ports: Default::default(),
                 drains: false,
+                sizes: Default::default(),
             }
         };
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));

@@ -186,6 +186,9 @@ pub enum Request {
         number: u64,
         #[n(3)]
         work: VolumeWork,
+        /// For [`VolumeWork::Fill`]: the most bytes that the new volume may take.
+        #[n(12)]
+        size: Option<u64>,
     },
 }
 

@@ -84,15 +84,16 @@ impl RunnerHandle {
 }
 
 impl RunnerHandle {
-    /// Works on the data of a volume, by its full name and its number. Starts the runner if necessary.
+    /// Works on the data of a volume, by its full name and its number. Starts the runner if necessary. `size`: see
+    /// [`Request::Volume`].
     ///
     /// # Errors
     /// The runner does not answer.
-    pub async fn volume(&self, name: String, number: u64, work: VolumeWork) -> io::Result<VolumeConnection> {
+    pub async fn volume(&self, name: String, number: u64, work: VolumeWork, size: Option<u64>) -> io::Result<VolumeConnection> {
         // The runner has no work without tasks, and may have ended.
         let _runner = connect(&self.place, self.node.node).await?;
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
-        wire::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work }).await?;
+        wire::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size }).await?;
         Ok(VolumeConnection(stream))
     }
 }

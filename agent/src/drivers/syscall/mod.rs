@@ -11,6 +11,7 @@ mod containers;
 mod files;
 mod fork_exec;
 mod init;
+mod loop_device;
 mod memory;
 mod namespaces;
 
@@ -22,6 +23,7 @@ pub use containers::{
 pub use files::{data_from, punch};
 pub use fork_exec::{Apart, ExecFailure, HeldChild, Identity, Program, Status, Step, collect, wait_for};
 pub use init::become_init;
+pub use loop_device::{bind_loop_device, file_of_loop_device, free_loop_device};
 pub use memory::{CODE_KEPT, give_back_memory, release_code_pages, release_stack, trim_allocator, tune_memory};
 pub use namespaces::{leave_namespaces, new_user_namespace};
 

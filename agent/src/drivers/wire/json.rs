@@ -118,7 +118,7 @@ pub fn volume(volume: &v1::Volume) -> Value {
     let copies: Vec<Value> = copies.collect();
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
-        "moves_to": some(&volume.moves_to),
+        "moves_to": some(&volume.moves_to), "size": volume.size,
     })
 }
 

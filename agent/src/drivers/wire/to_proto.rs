@@ -127,7 +127,8 @@ pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
 }
 
 pub fn status(view: StatusView) -> v1::Status {
-    let StatusView { leader, voters, .. } = view;
+    let StatusView { leader, voters, volume_sizes, .. } = view;
+    let with_size = |volume: v1::Volume| v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume };
     let first = view.projects.first().cloned().unwrap_or_default();
     let places: BTreeMap<_, _> = view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
     let shown = |record: NodeRecord| {
@@ -159,8 +160,8 @@ pub fn status(view: StatusView) -> v1::Status {
         script_applied: first.applied,
         script_error: first.error,
         projects: view.projects.into_iter().map(projects::status).collect(),
-        volumes: view.volumes.into_iter().map(|one| volume(one, view.cluster)).collect(),
-        given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).collect(),
+        volumes: view.volumes.into_iter().map(|one| with_size(volume(one, view.cluster))).collect(),
+        given_up_volumes: view.given_up_volumes.into_iter().map(given_up_volume).map(with_size).collect(),
         images: view.images.into_iter().map(image).collect(),
         certificates: view.certificates.into_iter().map(certificate).collect(),
         ca: view.rotation.map(|rotation| v1::CaStatus { stage: rotation.stage.as_str().into(), waits_for: rotation.waits_for }),

@@ -77,6 +77,12 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {
         add('~', format!("volume {}", project.short_name(name)), after.of(name).to_string());
     }
+    let sized: BTreeSet<&String> = before.sizes.keys().chain(after.sizes.keys()).collect();
+    for name in sized.into_iter().filter(|name| before.sizes.get(*name) != after.sizes.get(*name)) {
+        let [old, new] = [before, after].map(|options| options.sizes.get(name).map_or("none".into(), |bytes| size(*bytes)));
+        let restarts = if state.users_of_volume(name).next().is_some() { "; its services restart" } else { "" };
+        add('~', format!("volume {}", project.short_name(name)), format!("size {old} -> {new}{restarts}"));
+    }
     changes
 }
 

@@ -58,6 +58,7 @@ impl Replica {
             is_planned: false,
             is_to_prove: false,
             is_first: false,
+            size: state.size_of(name),
             how: Backup { pause_ms: 0, ..NIGHTLY.clone() },
             task: None,
             rate: None,

@@ -136,6 +136,7 @@ impl Replica {
             wrong_clocks: self.wrong_clocks(),
             volumes: self.volumes(),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
+            volume_sizes: self.state.volume_sizes(),
             task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
             unreachable: self.with_plan_input(plan::unreachable).unwrap_or_default(),
             images: self.pushed_images(),

@@ -27,6 +27,7 @@ mod schedules;
 mod script;
 mod secrets;
 mod services;
+mod sizes;
 mod tasks;
 mod time;
 mod users;

@@ -117,11 +117,13 @@ impl State {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
             }
         }
+        let sizes = self.volume_sizes();
         if let Some(script) = self.script_mut(project) {
             (script.images, script.backups) = (images, declaration.backups);
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }
+        self.stop_resized(&sizes);
         self.event(
             "script.reloaded",
             project.name(),

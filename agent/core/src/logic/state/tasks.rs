@@ -19,7 +19,8 @@ impl State {
             let (service, spec) = (task.service.clone(), spec.cloned().unwrap_or_default());
             let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
-            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains }
+            let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
+            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes }
         };
         self.tasks.values().filter(|t| t.node == node).map(order).collect()
     }

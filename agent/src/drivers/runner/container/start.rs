@@ -17,13 +17,14 @@ use crate::{
             ports::{self, Reserved},
             record::{TaskFile, TaskNetwork},
             stage::{Means, NICE, Request, Stage, Started, unrecorded},
+            storage,
             user_namespace::{self, NEW_USER},
             waiting::{give_up, until_open},
             wire::NodeInfo,
         },
         syscall::{self, ProcessHandle, SIGKILL, wait_for},
     },
-    model::{ids::NodeId, service::PortSpec},
+    model::{ids::NodeId, service::PortSpec, units},
 };
 use async_channel::Receiver;
 use futures_lite::{AsyncWriteExt, FutureExt};
@@ -32,7 +33,7 @@ use std::{
     collections::{BTreeMap, BTreeSet},
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
     os::unix::net::UnixStream,
-    path::Path,
+    path::{Path, PathBuf},
 };
 
 /// A container has these namespaces always. The child makes that of the control groups.
@@ -59,6 +60,10 @@ pub struct Building {
     control: UnixStream,
     task: TaskFile,
     means: Means,
+    /// What the child gets when the task's volumes are ready. `None`: it has its errand already.
+    errand: Option<Errand>,
+    /// The full name, the number and the path of each volume.
+    volumes: Vec<(String, u64, PathBuf)>,
 }
 
 impl Building {
@@ -68,7 +73,11 @@ impl Building {
     /// # Errors
     /// The reason why it does not run, as text for people. Only the task's record is left then.
     pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
-        match let_run(&self.task, self.control, opened).await {
+        let runs = match self.prepare_volumes().await {
+            Ok(()) => let_run(&self.task, self.control, opened).await,
+            failed => failed,
+        };
+        match runs {
             Ok(()) => {
                 self.child.0 = None;
                 Ok(())
@@ -85,6 +94,26 @@ impl Building {
             }
         }
     }
+
+    /// Gives the volumes their sizes, and then lets the child begin.
+    async fn prepare_volumes(&mut self) -> Result<(), String> {
+        let Some(errand) = self.errand.take() else { return Ok(()) };
+        let folder = self.means.tasks.folder(self.task.number());
+        for (name, number, path) in std::mem::take(&mut self.volumes) {
+            let size = self.task.order.sizes.get(&number).copied();
+            let what = match size {
+                Some(bytes) => format!("give the volume {name} a size of {}", units::size(bytes)),
+                None => format!("remove the `size` of the volume {name}"),
+            };
+            storage::prepare(runner_of(&folder).to_owned(), path, number, size).await.map_err(cannot(what))?;
+        }
+        let control = self.control.try_clone().map_err(cannot("tell it what to build"))?;
+        helpers::unblock(move || tell(&control, &errand)).await
+    }
+}
+
+fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
+    channel::send(control, errand).map_err(cannot("tell it what to build"))
 }
 
 /// Lets the child become the image's program as soon as the task's links are open.
@@ -99,7 +128,7 @@ async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> 
     channel::answer(control.into_inner().map_err(cannot("wait for its program"))?).await
 }
 
-/// Starts a task in a container. Blocks the thread until the child has everything that it needs to build the container. `before`: the
+/// Starts a task in a container. Blocks the thread until the child has a record and a network. `before`: the
 /// record of the task's last run, which has ended.
 ///
 /// # Errors
@@ -147,6 +176,12 @@ pub fn start(
     let gateway = if container.host_network { Ipv4Addr::LOCALHOST } else { GATEWAY };
     plan.name_node(&gateway.to_string());
 
+    let folder = means.tasks.folder(order.number);
+    let named = order.spec.data().zip(order.volumes.iter().copied()).filter(|(name, _)| !name.starts_with('/'));
+    let with_path =
+        |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
+    let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
+
     let mut stage = Stage::set(means, order, request.restarts, None)?;
     if !stage.can_limit {
         plan.process.data_bytes_max = order.spec.memory;
@@ -164,7 +199,11 @@ pub fn start(
     namespaces |= if container.host_network { 0 } else { libc::CLONE_NEWNET };
     namespaces |= if plan.root.is_rootless { NEW_USER } else { 0 };
     let doors = doors_of(&order.spec.ports, &ports, host);
-    let begun = begin(&mut stage, plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
+    let begun = begin(&mut stage, &mut plan, namespaces, (host, wanted), &doors).and_then(|(child, control, link)| {
+        let mut errand = Some(Errand::Build(Box::new(plan)));
+        if let Some(errand) = errand.take_if(|_| volumes.is_empty()) {
+            tell(&control, &errand)?;
+        }
         let (mut task, process) = stage.describe(node, request, child.0.unwrap_or_default(), ports)?;
         task.network =
             link.as_ref().map(|link| TaskNetwork { link: link.number, address: host.to_string(), own: Some(link.address.to_string()) });
@@ -174,7 +213,7 @@ pub fn start(
             clean(means, &mut task);
             return Err(why);
         }
-        Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone() }))
+        Ok((task.clone(), process, reserved, Building { child, control, task, means: means.clone(), errand, volumes }))
     });
     match begun {
         Ok((task, process, reserved, building)) => Ok((Started { task, process, output: stage.output, reserved }, building)),
@@ -186,10 +225,10 @@ pub fn start(
     }
 }
 
-/// Forks the child, and gives it a network and its errand. `wanted`: the number of the interface, if it is free.
+/// Forks the child, and gives it a network. `wanted`: the number of the interface, if it is free.
 fn begin(
     stage: &mut Stage,
-    mut plan: Plan,
+    plan: &mut Plan,
     namespaces: i32,
     (host, wanted): (IpAddr, u16),
     doors: &[Door],
@@ -216,7 +255,6 @@ fn begin(
             None
         }
     };
-    channel::send(&control, &Errand::Build(Box::new(plan))).map_err(cannot("tell it what to build"))?;
     Ok((builder, control, link))
 }
 
@@ -234,9 +272,14 @@ fn clean(means: &Means, task: &mut TaskFile) {
     end::clean(&means.tasks.folder(task.number()), task);
 }
 
+/// The runner's folder. `task`: that of a task.
+fn runner_of(task: &Path) -> &Path {
+    task.parent().unwrap_or(task)
+}
+
 fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
     let text = |path: &Path| path.to_string_lossy().into_owned();
-    let runner = task.parent().unwrap_or(task);
+    let runner = runner_of(task);
     let volumes = text(&volumes::folder_of(runner, node.cluster));
     Places { runner: text(runner), task: text(task), own: means.own.iter().map(|path| text(path)).collect(), volumes }
 }

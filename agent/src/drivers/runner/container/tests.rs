@@ -42,6 +42,7 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
         volumes: vec![],
         link_ports: Default::default(),
         drains: false,
+        sizes: Default::default(),
     };
     let node = NodeInfo { node: NodeId(1), name: "n1".into(), host: "127.0.0.1".into(), cluster: ClusterId(1) };
     Plan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")

@@ -6,7 +6,10 @@
 //! content for it. The copy has another name until it is complete. So a volume that has its name is in use, and is never filled again.
 
 use super::trouble::cannot;
-use crate::model::{ids::ClusterId, service::is_name};
+use crate::{
+    drivers::runner::storage::sized,
+    model::{ids::ClusterId, service::is_name},
+};
 use rustix::{
     fs::{AtFlags, CWD, FlockOperation, Mode, OFlags, Timespec, Timestamps, XattrFlags, flock, getxattr, setxattr, utimensat},
     io::Errno,
@@ -36,7 +39,7 @@ const CONTENT_AT: &str = "/dev/.disco-content";
 
 /// A volume that has no content and no name yet.
 pub struct Unfilled {
-    /// The folder of the project's volumes.
+    /// The folder of the project's volumes, or the top of the volume's own file system.
     around: OwnedFd,
     name: String,
     /// The volume's folder is locked, so that two containers do not fill it at the same time.
@@ -71,13 +74,18 @@ pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), Str
     Ok((project.to_owned(), format!("{short}{number}")))
 }
 
-/// Opens the folder of a volume. A new volume has to be filled before its use. `volumes`: see [`folder_of`].
+/// Opens the folder of a volume. A new volume has to be filled before its use. `volumes`: see [`folder_of`]. The mounts of this
+/// process must be separate from the node's.
 ///
 /// # Errors
 /// Text for people.
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
-    let opened = DirBuilder::new().recursive(true).mode(0o700).create(&around).and_then(|()| open_in(&around, name));
+    let path = Path::new(&around).join(name);
+    let opened = match path.is_file() {
+        true => sized::attach(&path).and_then(|mounted| open_in(&mounted.to_string_lossy(), sized::DATA)),
+        false => DirBuilder::new().recursive(true).mode(0o700).create(&around).and_then(|()| open_in(&around, name)),
+    };
     opened.map_err(cannot(format!("open the volume `{name}` in {around}")))
 }
 
@@ -124,7 +132,7 @@ impl Unfilled {
     /// # Errors
     /// Text for people.
     pub fn fill(self, volume: impl AsFd, from: &Path, content: Option<OwnedFd>) -> Result<(), String> {
-        let wrong = || format!("fill the volume `{}` with {} of the image", self.name, from.display());
+        let wrong = || format!("fill the volume at {} with the files of the image", from.display());
         let device = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir).map(|about| about.dev());
         let image = device(Path::new("/"));
         // A link in the image may lead to a folder of the kernel, which does not belong into a volume.

@@ -26,15 +26,18 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
         if !is_name(name) {
             return Err(format!("`{}` is no name of a volume", cut(name)));
         }
-        backups.volumes.insert(name.clone(), volume(options).map_err(|why| format!("volume `{name}`: {why}"))?);
+        let named = |why| format!("volume `{name}`: {why}");
+        let fields = Fields::of(options, "", &["backup", "size"], &["on_loss", "disk"]).map_err(named)?;
+        backups.volumes.insert(name.clone(), volume(&fields).map_err(named)?);
+        backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
     }
     backups.volumes.retain(|_, backup| *backup != NIGHTLY);
     backups.check()?;
     Ok((backups != Backups::default()).then(|| Box::new(backups)))
 }
 
-fn volume(options: &Value) -> Result<Backup, String> {
-    let fields = match Fields::of(options, "", &["backup"], &["size", "on_loss", "disk"])?.get("backup") {
+fn volume(options: &Fields) -> Result<Backup, String> {
+    let fields = match options.get("backup") {
         None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
         Some(Value::Bool(false)) => return Ok(Backup { every_ms: None, ..NIGHTLY.clone() }),
         Some(backup) => Fields::of(backup, "backup.", &["every", "before", "pause", "skip"], &[])?,
@@ -86,7 +89,9 @@ mod tests {
         let volume = |options| json!({ "volumes": { "data": options } });
         let backups = |options| json!({ "backups": options });
         for (declared, expected) in [
-            (volume(json!({ "size": "1GiB" })), "volume `data`: `size` is not available yet"),
+            (volume(json!({ "disk": "1GiB" })), "volume `data`: `disk` is not available yet"),
+            (volume(json!({ "size": "1MiB" })), "`size` must be between 16 MiB and"),
+            (volume(json!({ "size": "large" })), "volume `data`: `size` must be a size like"),
             (volume(json!({ "on_loss": { "restore": "15m" } })), "`on_loss` is not available yet"),
             (volume(json!({ "backup": { "every": "1m" } })), "`backup.every` must be at least"),
             (volume(json!({ "backup": { "pause": "1h" } })), "`backup.pause` must be at most"),

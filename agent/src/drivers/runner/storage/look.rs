@@ -1,0 +1,59 @@
+//! Counts the data of a volume.
+
+use super::sized;
+use crate::drivers::runner::wire::VolumeData;
+use std::{
+    fs, io,
+    os::unix::fs::MetadataExt,
+    path::Path,
+    time::{Duration, Instant},
+};
+
+/// How long to count. A person waits for the answer.
+const COUNT_FOR: Duration = Duration::from_secs(10);
+
+/// How much data a volume has. If there are very many files, counts only for a while.
+///
+/// # Errors
+/// The volume has a size, and cannot be mounted.
+pub fn look(path: &Path) -> io::Result<VolumeData> {
+    let mounted = path.is_file().then(|| sized::mount(path)).transpose()?;
+    let top = mounted.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data);
+    let until = Instant::now() + COUNT_FOR;
+    let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
+    let mut folders = vec![top];
+    while let Some(folder) = folders.pop() {
+        // A file can vanish while its service runs.
+        for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
+            let Ok(about) = entry.metadata() else { continue };
+            if about.is_dir() {
+                folders.push(entry.path());
+            } else {
+                data.files += 1;
+            }
+            // A file with several names counts once.
+            data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
+        }
+        if Instant::now() >= until && !folders.is_empty() {
+            data.is_partial = true;
+            break;
+        }
+    }
+    Ok(data)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn files_in_all_folders_count() {
+        let folder = tempfile::tempdir().expect("a temporary folder");
+        let path = folder.path().join("data.3");
+        assert!(!look(&path).expect("it is no file").exists);
+        fs::create_dir_all(path.join("inner")).expect("the disk works");
+        fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
+        let data = look(&path).expect("it is a folder");
+        assert!(data.exists && !data.is_partial && data.files == 1 && data.bytes >= 10_000, "{data:?}");
+    }
+}

@@ -1,0 +1,14 @@
+//! How a node stores a volume: as a folder, or, if it has a `size`, as a file with a file system in it.
+//!
+//! Both have the same path. So one rename changes the one into the other, and code that expects a folder cannot take a volume with a size for
+//! an empty one.
+
+mod look;
+mod paths;
+mod resize;
+pub mod sized;
+mod tool;
+
+pub use look::look;
+pub use paths::{COPY_LOCK, beside, delete};
+pub use resize::{is_awaited, prepare};

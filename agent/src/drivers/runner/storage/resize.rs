@@ -1,0 +1,179 @@
+//! Gives a volume the size that cluster.js declares, before a task starts.
+//!
+//! A volume that grows is enlarged in place. For any other change, the files are copied beside the volume, and one rename exchanges the
+//! two. So an interruption or a failure leaves the volume as it was.
+
+use super::{
+    look::look,
+    paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove},
+    sized,
+    tool::{self, INPUT},
+};
+use crate::{
+    drivers::{helpers, process::sync_folder_of, room, runner::record},
+    model::units,
+};
+use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
+use std::{
+    fs::{self, DirBuilder, File, TryLockError},
+    io::{self, ErrorKind},
+    os::unix::fs::DirBuilderExt,
+    path::{Path, PathBuf},
+    time::{Duration, Instant},
+};
+
+/// How long to wait for other users of the volume to end.
+const PATIENCE: Duration = Duration::from_secs(60);
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// A volume that grows by a larger factor is written anew: its journal would be too small, and resize2fs might have to move data.
+const GROWTH_MAX: u64 = 16;
+
+enum Attempt {
+    Done,
+    /// Another task's start works on the volume. That may take long, but it ends.
+    Locked,
+    /// Names the user.
+    InUse(String),
+}
+
+/// Call this when the task's record is on the disk, and before the task opens the volume. `runner`: the runner's folder. `size`: in
+/// bytes; `None`: no limit.
+///
+/// # Errors
+/// The volume has not got the size. The text is for people.
+pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u64>) -> io::Result<()> {
+    let mut since = Instant::now();
+    loop {
+        let (runner, path) = (runner.clone(), path.clone());
+        match helpers::unblock(move || attempt(&runner, &path, number, size)).await? {
+            Attempt::Done => return Ok(()),
+            Attempt::Locked => since = Instant::now(),
+            Attempt::InUse(by) if since.elapsed() > PATIENCE => return Err(io::Error::other(format!("{by} still uses it"))),
+            Attempt::InUse(_) => {}
+        }
+        async_io::Timer::after(LOOK_AGAIN).await;
+    }
+}
+
+/// Whether a task waits for the end of the copy that holds this lock. See [`COPY_LOCK`].
+pub fn is_awaited(copy_lock: &File) -> bool {
+    copy_lock.metadata().is_ok_and(|about| about.len() > 0)
+}
+
+fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Result<Attempt> {
+    // A change makes the lock before it reads the records. So it will see this task.
+    if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
+        return Ok(Attempt::Done);
+    }
+    if size.is_some() {
+        sized::need_root()?;
+    }
+    let around = path.parent().unwrap_or(path);
+    DirBuilder::new().recursive(true).mode(0o700).create(around)?;
+    let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Ok(Attempt::Locked) };
+    remove(&beside(path, SPARE))?;
+    let present = match fs::metadata(path) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        about => Some(about?).filter(fs::Metadata::is_file).map(|about| about.len()),
+    };
+    let grows = beside(path, GROWS).exists();
+    if present == size && !grows {
+        // As at the start of a machine: this is quick, unless the kernel has noted an error.
+        if let Some(file) = size.map(|_| sized::try_lock(path)).transpose()?.flatten() {
+            check(&file, path, "-p")?;
+        }
+        return Ok(Attempt::Done);
+    }
+    // Tasks that want the same size have not opened the volume yet.
+    let uses = |task: &record::TaskFile| {
+        task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
+    };
+    if let Some(task) = record::all_in(runner)?.into_iter().find(uses) {
+        return Ok(Attempt::InUse(format!("task {}", task.id())));
+    }
+    let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
+    if !is_free {
+        // A copy may take hours, and the service is down. The copy gives way, and begins again later.
+        copy_lock.set_len(1)?;
+        return Ok(Attempt::InUse("a copy".into()));
+    }
+    if let Some(present) = present {
+        let Some(file) = sized::try_lock(path)? else { return Ok(Attempt::InUse("a process that has it mounted".into())) };
+        let larger = size.filter(|size| (present..=present.saturating_mul(GROWTH_MAX)).contains(size));
+        if larger.is_some() || grows {
+            grow(&file, path, larger.unwrap_or(present))?;
+        }
+        if larger.is_some() {
+            return Ok(Attempt::Done);
+        }
+    }
+    match size {
+        Some(bytes) if !path.exists() => sized::create(path, bytes)?,
+        _ => {
+            let written = rewrite(path, size);
+            remove(&beside(path, SPARE))?;
+            written?;
+        }
+    }
+    Ok(Attempt::Done)
+}
+
+/// Opens a lock's file. The flag says whether this process has the lock now.
+fn try_lock(path: &Path) -> io::Result<(File, bool)> {
+    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok((file, true)),
+        Err(TryLockError::WouldBlock) => Ok((file, false)),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
+    // e2fsck(8): up to 3, it has corrected all errors.
+    let checked = tool::run(tool::command(&format!("e2fsck {flags} {INPUT}")), file, 3);
+    checked.map_err(|error| io::Error::other(format!("{error}; `e2fsck -f {}` on its node repairs it", path.display())))
+}
+
+fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
+    // resize2fs demands a full check.
+    check(file, path, "-f -p")?;
+    File::create(beside(path, GROWS))?;
+    sync_folder_of(path)?;
+    file.set_len(bytes)?;
+    tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0)?;
+    // resize2fs shortens the file if a small rest is of no use to ext4. But the file's length must show the volume's size.
+    file.set_len(bytes)?;
+    file.sync_all()?;
+    fs::remove_file(beside(path, GROWS))
+}
+
+/// Copies the files into a new folder or file, which then takes the volume's place.
+fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
+    let (spare, data) = (beside(path, SPARE), look(path)?);
+    if !data.exists {
+        // No task has filled the volume yet.
+        fs::remove_file(path)?;
+        return size.map_or(Ok(()), |bytes| sized::create(path, bytes));
+    }
+    let too_small = || io::Error::other(format!("its data ({}) does not fit: choose a larger `size`", units::size(data.bytes)));
+    if size.is_some_and(|size| data.bytes > size) {
+        return Err(too_small());
+    }
+    if data.bytes > room::left(File::open(path)?)? {
+        return Err(io::Error::other(format!("the change needs {} of free disk on its node", units::size(data.bytes))));
+    }
+    let old = path.is_file().then(|| sized::mount(path)).transpose()?;
+    let new = size.map(|bytes| sized::format(&spare, bytes).and_then(|()| sized::mount(&spare))).transpose()?;
+    let from = File::open(old.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data))?;
+    let to = new.as_ref().map_or_else(|| spare.clone(), sized::Mounted::data);
+    fs::create_dir(&to)?;
+    let target = File::open(&to)?;
+    // With `--archive` alone, cp ignores attributes that it cannot set.
+    let mut copy = tool::command(&format!("cp --archive --preserve=xattr {INPUT}/. ."));
+    copy.current_dir(&to);
+    let is_full = |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");
+    tool::run(copy, &from, 0).map_err(|error| if is_full(&error) { too_small() } else { error })?;
+    syncfs(target)?;
+    renameat_with(CWD, &spare, CWD, path, RenameFlags::EXCHANGE)?;
+    sync_folder_of(path)
+}

@@ -1,0 +1,174 @@
+//! A volume with a size: a sparse file with ext4 in it, on a loop device.
+//!
+//! The node never has it mounted. Each process that needs the data mounts it for itself, and the kernel lets all of them share one file
+//! system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves nothing, a restart has nothing
+//! to mount again, and it does not matter which mounts a systemd unit sees.
+//!
+//! Two loop devices on one file would destroy the data. So a loop device gets a file that is locked with flock(2), and the kernel keeps that
+//! lock as long as the device has the file. Programs that work on the file itself hold the same lock.
+
+use super::{
+    paths::{MOUNT, SPARE, beside, remove},
+    tool::{self, INPUT},
+};
+use crate::{
+    drivers::{process::sync_folder_of, syscall},
+    model::units,
+};
+use rustix::{
+    fs::{CWD, RenameFlags, renameat_with},
+    mount::{
+        FsMountFlags, FsOpenFlags, MountAttrFlags, MountPropagationFlags, MoveMountFlags, fsconfig_create, fsconfig_set_flag,
+        fsconfig_set_string, fsmount, fsopen, mount_change, move_mount,
+    },
+};
+use std::{
+    fs::{self, File, TryLockError},
+    io::{self, ErrorKind},
+    os::{
+        fd::{AsRawFd, OwnedFd},
+        unix::fs::{MetadataExt, OpenOptionsExt},
+    },
+    path::{Path, PathBuf},
+    thread,
+    time::{Duration, Instant},
+};
+
+/// The folder with the data in the file system. Not its top: that has `lost+found`, and PostgreSQL refuses a folder that is not empty.
+pub const DATA: &str = "data";
+const BLOCK_BYTES: u32 = 4096;
+/// How long to wait for a loop device that is just ending, or for a program that works on the file.
+const PATIENCE: Duration = Duration::from_secs(30);
+const LOOK_AGAIN: Duration = Duration::from_millis(10);
+
+/// A mount that has no path. It ends when this value is dropped.
+pub struct Mounted(OwnedFd);
+
+impl Mounted {
+    /// The path by which this process reaches the folder with the data. A volume that was never filled has no such folder.
+    pub fn data(&self) -> PathBuf {
+        format!("/proc/self/fd/{}/{DATA}", self.0.as_raw_fd()).into()
+    }
+}
+
+/// # Errors
+/// This process is not root. The text is for people.
+pub(super) fn need_root() -> io::Result<()> {
+    if syscall::effective_uid() == 0 {
+        return Ok(());
+    }
+    Err(io::Error::other("`size` needs root, and this node runs without it: leave out `size`, or make the cluster with `sudo`"))
+}
+
+/// Makes a volume without data. Nothing may be at `path`.
+pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
+    let spare = beside(path, SPARE);
+    format(&spare, bytes)?;
+    renameat_with(CWD, &spare, CWD, path, RenameFlags::NOREPLACE)?;
+    sync_folder_of(path)
+}
+
+/// Makes a file with an empty file system, in place of whatever is at `path`.
+pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
+    need_root()?;
+    remove(path)?;
+    let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
+    file.set_len(bytes)?;
+    // Small file systems would get other values, which stay when they grow. No space is reserved for root.
+    tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -b {BLOCK_BYTES} -i 8192 -I 256 {INPUT}")), &file, 0)?;
+    file.sync_all()
+}
+
+/// Opens and locks the file. `None`: a loop device or a program has it.
+pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
+    let file = File::options().read(true).write(true).open(path)?;
+    match file.try_lock() {
+        // A person may have mounted the file, without the lock.
+        Ok(()) => Ok(device_of(&file.metadata()?)?.is_none().then_some(file)),
+        Err(TryLockError::WouldBlock) => Ok(None),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
+}
+
+/// Opens the loop device that has this file. As long as it is open, it keeps the file.
+fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
+    let is_loop =
+        |entry: &fs::DirEntry| entry.file_name().to_str().and_then(|name| name.strip_prefix("loop")?.parse::<u32>().ok()).is_some();
+    let mut devices = fs::read_dir("/dev")?.flatten().filter(is_loop).filter_map(|entry| File::open(entry.path()).ok());
+    Ok(devices.find(|device| syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))))
+}
+
+/// Opens the file's loop device, which is new if the file has none.
+fn device_for(path: &Path) -> io::Result<File> {
+    let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
+    let began = Instant::now();
+    while began.elapsed() < PATIENCE {
+        if let Some(file) = try_lock(path)? {
+            let number = File::open("/dev/loop-control").and_then(|control| syscall::free_loop_device(&control)).map_err(no_device)?;
+            let device = File::options().read(true).write(true).open(format!("/dev/loop{number}"));
+            match device.and_then(|device| syscall::bind_loop_device(&device, &file, BLOCK_BYTES).map(|()| device)) {
+                // Another process was faster, and may be done with the device already.
+                Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => {}
+                bound => return bound.map_err(no_device),
+            }
+        } else if let Some(device) = device_of(&fs::metadata(path)?)? {
+            return Ok(device);
+        }
+        thread::sleep(LOOK_AGAIN);
+    }
+    Err(io::Error::new(ErrorKind::ResourceBusy, "its file system is being checked or enlarged: try again later"))
+}
+
+/// Mounts the volume for this process.
+///
+/// # Errors
+/// This process is not root, the node has no loop devices, or the file system is damaged.
+pub fn mount(path: &Path) -> io::Result<Mounted> {
+    need_root()?;
+    let device = device_for(path)?;
+    let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
+    let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", &name)?;
+    // The space of deleted files becomes free on the node.
+    fsconfig_set_flag(&context, "discard")?;
+    fsconfig_set_string(&context, "errors", "remount-ro")?;
+    fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
+    Ok(Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?))
+}
+
+/// Mounts the volume at a folder, and returns that. It contains [`DATA`]. The mounts of this process must be separate from the node's.
+///
+/// # Errors
+/// As [`mount`].
+pub fn attach(path: &Path) -> io::Result<PathBuf> {
+    let (mounted, folder) = (mount(path)?, beside(path, MOUNT));
+    fs::create_dir_all(&folder)?;
+    move_mount(&mounted.0, "", CWD, &folder, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?;
+    Ok(folder)
+}
+
+/// For a short-lived process with one thread and no need of the network: returns where it finds or must make the volume's folder.
+/// `size`: that of a volume which does not exist yet.
+///
+/// # Errors
+/// As [`mount`].
+pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
+    if let Some(bytes) = size.filter(|_| !path.exists()) {
+        create(path, bytes)?;
+    }
+    if !path.is_file() {
+        return Ok(path.to_owned());
+    }
+    need_root()?;
+    syscall::leave_namespaces()?;
+    mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
+    Ok(attach(path)?.join(DATA))
+}
+
+/// Adds the volume's size to the text of an error that says that there is no room.
+pub fn with_size(why: String, size: Option<u64>) -> String {
+    match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
+        Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),
+        None => why,
+    }
+}

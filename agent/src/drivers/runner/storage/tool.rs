@@ -1,0 +1,43 @@
+//! Runs the node's programs for file systems: those of e2fsprogs, and `cp`.
+
+use std::{
+    fs::File,
+    io::{self, ErrorKind, Read},
+    process::{Command, Stdio},
+};
+
+/// The path by which a program opens its standard input again.
+pub const INPUT: &str = "/proc/self/fd/0";
+const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+/// How much of a program's messages an error contains.
+const SAID_BYTES_MAX: u64 = 300;
+
+/// `line`: a program and its arguments, with spaces between them.
+pub fn command(line: &str) -> Command {
+    let mut words = line.split(' ');
+    let mut command = Command::new(words.next().unwrap_or_default());
+    command.args(words).env_clear().env("PATH", PATH);
+    command
+}
+
+/// Runs a program to its end. It gets `input` as its standard input, and so keeps a lock on that file even if this process dies.
+///
+/// # Errors
+/// The program is missing, or its exit code is above `fine`. The text is for people.
+pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
+    let name = command.get_program().display().to_string();
+    let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
+    let mut child = started.map_err(|error| match error.kind() {
+        ErrorKind::NotFound => io::Error::other(format!("this node lacks `{name}`: install the packages e2fsprogs and coreutils")),
+        _ => io::Error::other(format!("cannot run `{name}`: {error}")),
+    })?;
+    let (mut errors, mut said) = (child.stderr.take().expect("the stream is a pipe"), Vec::new());
+    let read = (&mut errors).take(SAID_BYTES_MAX).read_to_end(&mut said).and_then(|_| io::copy(&mut errors, &mut io::sink()));
+    let status = child.wait()?;
+    read?;
+    if status.code().is_some_and(|code| code <= fine) {
+        return Ok(());
+    }
+    let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
+    Err(io::Error::other(format!("`{name}` has failed ({status}): {said}")))
+}
