@@ -63,7 +63,7 @@ impl End {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let (report, tasks) = async_channel::unbounded();
         let report = Arc::new(move |input| report.try_send(input).expect("the channel is unbounded"));
-        let at = NodeInfo { node, name: "n".into(), host: "127.0.0.1".into(), cluster: ClusterId(1) };
+        let at = NodeInfo { node, name: "n".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
         let place = Place {
             tasks: folder.path().join("tasks"),
             logs: folder.path().join("logs"),

@@ -63,7 +63,6 @@ use proto::Spawner;
 use std::{
     fs::File,
     io,
-    path::PathBuf,
     pin::Pin,
     process::ExitCode,
     sync::{
@@ -312,7 +311,7 @@ fn begin(
     let setting = images::Setting { folder: data_dir.file("images"), program: "/proc/self/exe".into(), authorities: None, patience: None };
     let neighbours = images::Neighbours { replica: handle.clone(), peers: peers.clone() };
     let images = Images::among(setting, Some(neighbours)).map_err(|error| RunError::System("make the folder for images", error))?;
-    let runtime = runtime(&data_dir, &identity, &advertised, config.runner.clone(), images.clone(), &spawner, &handle)?;
+    let runtime = runtime(&data_dir, &identity, &advertised, &config, images.clone(), &spawner, &handle)?;
     let place = links::Place {
         node: identity.node,
         host: host_of(&advertised),
@@ -408,15 +407,17 @@ fn runtime(
     data_dir: &DataDir,
     identity: &Identity,
     advertised: &str,
-    service: Option<PathBuf>,
+    config: &Config,
     images: Arc<Images>,
     spawner: &Spawner,
     handle: &ReplicaHandle,
 ) -> Result<Runtime, RunError> {
     let folder = data_dir.file("tasks");
-    let node_info = NodeInfo { node: identity.node, name: identity.name.clone(), host: host_of(advertised), cluster: identity.cluster };
+    let (name, volumes_device) = (identity.name.clone(), config.volumes_device.as_ref().map(|path| path.display().to_string()));
+    let node_info = NodeInfo { node: identity.node, name, host: host_of(advertised), cluster: identity.cluster, volumes_device };
     // Use /proc/self/exe, not the program's path: another program may have replaced the file before the first task starts.
-    let place = Place { tasks: folder.clone(), logs: data_dir.file("logs"), program: "/proc/self/exe".into(), service };
+    let place =
+        Place { tasks: folder.clone(), logs: data_dir.file("logs"), program: "/proc/self/exe".into(), service: config.runner.clone() };
     let replica_handle = handle.clone();
     let report = Arc::new(move |input| replica_handle.report(input));
     Runtime::start(place, node_info, images, spawner, report).map_err(|error| RunError::Tasks(folder.display().to_string(), error))

@@ -4,6 +4,7 @@
 mod address;
 #[path = "../common/mod.rs"]
 mod common;
+mod device;
 mod files;
 mod health;
 mod inside;

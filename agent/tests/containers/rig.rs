@@ -150,6 +150,7 @@ pub struct Ground {
     pub node: NodeId,
     /// The user of the runner. `None`: root.
     pub person: Option<Person>,
+    pub volumes_device: Option<String>,
 }
 
 impl Ground {
@@ -165,7 +166,7 @@ impl Ground {
     fn on(network: Arc<Network>, person: Option<Person>) -> Ground {
         static NEXT: AtomicU64 = AtomicU64::new(1);
         let node = NodeId(u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed));
-        Ground { folder: tempfile::tempdir().expect("a temporary folder"), network, node, person }
+        Ground { folder: tempfile::tempdir().expect("a temporary folder"), network, node, person, volumes_device: None }
     }
 
     /// A node that belongs to an ordinary user.
@@ -242,7 +243,8 @@ impl Ground {
         let stream = UnixStream::connect(self.tasks().join(wire::SOCKET)).expect("the runner listens");
         stream.set_read_timeout(Some(BOUND)).expect("the time limit is not zero");
         let mut rig = Rig { stream, last: 0, logs: self.path().join("data/logs"), found: BTreeMap::new() };
-        rig.send(&Request::Hello(NodeInfo { node: self.node, name: "n1".into(), host: host.into(), cluster }));
+        let volumes_device = self.volumes_device.clone();
+        rig.send(&Request::Hello(NodeInfo { node: self.node, name: "n1".into(), host: host.into(), cluster, volumes_device }));
         while let Reply::Found { order, event } = rig.receive() {
             rig.found.insert(order.number.0, event);
         }

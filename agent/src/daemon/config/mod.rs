@@ -82,6 +82,8 @@ pub struct Config {
     pub on_stop_end_tasks: bool,
     /// The socket of the runner that the service manager has started, absolute. `None`: the daemon starts a runner.
     pub runner: Option<PathBuf>,
+    /// The block device for all volumes of this node, absolute.
+    pub volumes_device: Option<PathBuf>,
     /// Programs that scripts may run at once.
     pub external_commands_max: u32,
     pub log: Filter,
@@ -388,6 +390,7 @@ impl Sources {
             alone_after_ms: self.take("alone_after", |raw| raw.duration_ms(1_000, 3_600_000))?.unwrap_or(limits::ALONE_AFTER_MS),
             on_stop_end_tasks: self.take("on_stop", Raw::ends_on_stop)?.unwrap_or(false),
             runner: self.take_path("runner")?,
+            volumes_device: self.take_path("volumes_device")?,
             external_commands_max: self.take("external_commands_max", |raw| raw.count(1, COMMANDS_MAX))?.unwrap_or(COMMANDS_MAX),
             log: self.take("log", |raw| Filter::parse(raw.text()?))?.unwrap_or_default(),
             instance: self.take("instance", Raw::name)?,

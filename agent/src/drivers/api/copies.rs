@@ -11,7 +11,10 @@ use crate::{
             message::{ChildOrder, FromChild},
         },
         helpers,
-        runner::{layers, wire::VolumeWork},
+        runner::{
+            layers,
+            wire::{VolumeAnswer, VolumeWork},
+        },
         wire::refusal::{into_status, refuse},
     },
     model::{
@@ -162,7 +165,11 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
     Ok(Box::pin(stream::unfold(Some(child), move |child| async move {
         let child = child?;
         match child.read_message().await {
-            Ok(Some(piece)) => Some((Ok(output(piece)), Some(child))),
+            Ok(Some(piece)) => match codec::decode(&piece) {
+                // The runner has started no process. No message of the process has this form.
+                Ok(VolumeAnswer::Refused(why)) => Some((Err(refuse("invalid", why)), None)),
+                _ => Some((Ok(output(piece)), Some(child))),
+            },
             Ok(None) => None,
             Err(error) => Some((Err(refuse("unavailable", format!("the copying process has failed: {error}"))), None)),
         }

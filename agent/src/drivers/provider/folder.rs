@@ -15,7 +15,10 @@
 
 use super::{ProviderError, file};
 use crate::{
-    drivers::{process, runner::layers},
+    drivers::{
+        process,
+        runner::{container::volumes, layers, storage::device},
+    },
     model::ids::{ClusterId, OperationId},
 };
 use serde::{Deserialize, Serialize};
@@ -204,6 +207,8 @@ impl Instances {
 
     /// Removes the folder of an instance that has a tombstone and no process.
     pub fn remove(&self, folder: &Folder) -> Result<(), ProviderError> {
+        let volumes = folder.tasks().join(volumes::FOLDER);
+        device::release(&volumes).map_err(file("empty and unmount", volumes))?;
         let old = self.path.join(format!(".{}.old", folder.id));
         remove_all(&old)?;
         fs::rename(&folder.path, &old).map_err(file("rename", &folder.path))?;

@@ -256,6 +256,12 @@ systemctl daemon-reload >/dev/null 2>&1
 find /sys/fs/cgroup -depth -type d -path '*/disco.service/*' -exec rmdir {} \; 2>/dev/null
 # From here on, the folder belongs to root: remaining processes of the user can put nothing there any more.
 [ ! -d /var/lib/disco ] || chown root:root /var/lib/disco
+# The node's `volumes_device` keeps its file system, without the volumes. After a restart of the machine it may not be mounted.
+volumes=/var/lib/disco-runner/volumes
+if [ -f $volumes.device ] && { mountpoint -q $volumes || mount -U "$(cat $volumes.device)" $volumes; }; then
+    rm -rf $volumes/*
+    umount -l $volumes
+fi
 rm -rf /etc/disco /var/lib/disco /var/lib/disco-runner /run/disco /usr/local/lib/disco
 ! ours || userdel disco >/dev/null 2>&1
 [ ! -e /usr/local/bin/discod ] && [ ! -e /var/lib/disco ]

@@ -308,10 +308,10 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
             wire::send(&mut &*stream, &missing.await).await
         }
         Ok(Some(Request::Link(request))) => links::serve(&stream, request, daemon, &messages).await,
-        Ok(Some(Request::Volume { cluster, name, number, work, size })) => {
+        Ok(Some(Request::Volume { cluster, name, number, work, size, device })) => {
             let _ = messages.send(Message::Unpacking).await;
             let runner = layers.parent().unwrap_or(&layers);
-            let served = volume_data::serve(runner, &stream, cluster, (&name, number), (work, size), &messages).await;
+            let served = volume_data::serve(runner, &stream, (cluster, device), (&name, number), (work, size), &messages).await;
             let _ = messages.send(Message::ExecOver).await;
             served
         }

@@ -4,7 +4,7 @@ use super::{
     container::volumes,
     copying, layers,
     message::Message,
-    storage::{delete, look},
+    storage::{delete, device, look},
     wire::{self, VolumeAnswer, VolumeData, VolumeWork},
 };
 use crate::{drivers::helpers, model::ids::ClusterId};
@@ -24,12 +24,14 @@ use std::{
 pub(super) async fn serve(
     runner: &Path,
     stream: &Async<UnixStream>,
-    cluster: ClusterId,
+    (cluster, device): (ClusterId, Option<String>),
     (name, number): (&str, u64),
     (work, size): (VolumeWork, Option<u64>),
     messages: &Sender<Message>,
 ) -> io::Result<()> {
-    let path = match volumes::path_of(runner, cluster, name, number) {
+    let folder = runner.join(volumes::FOLDER);
+    let provided = helpers::unblock(move || device::provide(&folder, device.as_deref())).await;
+    let path = match provided.and_then(|()| volumes::path_of(runner, cluster, name, number)) {
         Ok(path) => path,
         Err(why) => return wire::send(&mut &*stream, &VolumeAnswer::Refused(why)).await,
     };

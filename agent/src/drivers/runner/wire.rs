@@ -38,6 +38,9 @@ pub struct NodeInfo {
     /// A part of the path of each volume: an earlier cluster of this machine may have had volumes of the same names.
     #[n(3)]
     pub cluster: ClusterId,
+    /// The path of the device that has all volumes of this node. `None`: they are on the disk of the runner's folder.
+    #[n(12)]
+    pub volumes_device: Option<String>,
 }
 
 /// A program to run in the environment of a task.
@@ -189,6 +192,9 @@ pub enum Request {
         /// For [`VolumeWork::Fill`]: the most bytes that the new volume may take.
         #[n(12)]
         size: Option<u64>,
+        /// See [`NodeInfo::volumes_device`].
+        #[n(13)]
+        device: Option<String>,
     },
 }
 

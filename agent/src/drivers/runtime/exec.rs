@@ -93,7 +93,8 @@ impl RunnerHandle {
         // The runner has no work without tasks, and may have ended.
         let _runner = connect(&self.place, self.node.node).await?;
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
-        wire::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size }).await?;
+        let device = self.node.volumes_device.clone();
+        wire::send(&mut &stream, &Request::Volume { cluster: self.node.cluster, name, number, work, size, device }).await?;
         Ok(VolumeConnection(stream))
     }
 }

@@ -181,6 +181,10 @@ pub fn start(
     let with_path =
         |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
     let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
+    if !volumes.is_empty() {
+        // Before the fork: the child does not see later mounts.
+        storage::device::provide(&runner_of(&folder).join(volumes::FOLDER), node.volumes_device.as_deref())?;
+    }
 
     let mut stage = Stage::set(means, order, request.restarts, None)?;
     if !stage.can_limit {

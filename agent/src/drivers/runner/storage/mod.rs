@@ -3,6 +3,7 @@
 //! Both have the same path. So one rename changes the one into the other, and code that expects a folder cannot take a volume with a size for
 //! an empty one.
 
+pub mod device;
 mod look;
 mod paths;
 mod resize;

@@ -1,0 +1,163 @@
+//! The device that a node gives for all its volumes (`volumes_device`). The runner mounts it at the folder of the volumes when it first needs
+//! them.
+//!
+//! A note beside that folder has the UUID of the device's file system. While the note exists, no volume is used unless this file system is
+//! mounted. So a missing or exchanged disk never looks like empty volumes.
+
+use super::{
+    paths::remove,
+    tool::{self, INPUT},
+};
+use crate::drivers::{
+    process::{self, sync_folder_of},
+    syscall,
+};
+use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
+use std::{
+    fs::{self, DirBuilder, File},
+    io::{self, ErrorKind, Seek, SeekFrom},
+    os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, MetadataExt, OpenOptionsExt},
+    path::Path,
+    sync::{Mutex, PoisonError},
+};
+
+/// Extension of the note.
+const NOTE: &str = "device";
+/// The label of a file system that is meant for volumes.
+const LABEL: &str = "disco-volumes";
+/// Partition tables, file systems, RAID and LVM have their marks within this distance from the beginning or the end of a device.
+const EDGE_BYTES: u64 = 8 << 20;
+/// Some data has no mark, like that of plain dm-crypt. Reading a whole disk would take hours, so this many pieces stand for the rest.
+const SAMPLES: u64 = 256;
+const PIECE_BYTES: u64 = 64 << 10;
+
+/// Makes sure that the folder of the volumes is on the right disk. `device`: the node's setting.
+///
+/// # Errors
+/// No volume may be used. The text is for people.
+pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
+    static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
+    let note = folder.with_extension(NOTE);
+    let Some(device) = device else {
+        return match note.exists() {
+            true => Err(format!("this node's volumes are on a device: set `volumes_device` again, or delete {}", note.display())),
+            false => Ok(()),
+        };
+    };
+    let _alone = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+    mount_at(folder, Path::new(device), &note).map_err(|error| format!("cannot use `volumes_device` {device}: {error}"))
+}
+
+/// Deletes the volumes on the device and unmounts it, if it is mounted. For the removal of a node whose tasks have ended.
+///
+/// # Errors
+/// As unlink(2) and umount(2).
+pub fn release(folder: &Path) -> io::Result<()> {
+    if !folder.with_extension(NOTE).exists() || !is_mounted(folder)? {
+        return Ok(());
+    }
+    fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))?;
+    // The kernel may still be freeing the loop device of a volume.
+    Ok(unmount(folder, UnmountFlags::DETACH)?)
+}
+
+fn is_mounted(folder: &Path) -> io::Result<bool> {
+    Ok(folder.exists() && fs::metadata(folder)?.dev() != fs::metadata(folder.join(".."))?.dev())
+}
+
+fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
+    let refuse = |why: &str| Err(io::Error::other(why));
+    if syscall::effective_uid() != 0 {
+        return refuse("it needs root, and this node runs without it");
+    }
+    let about = fs::metadata(device)?;
+    if !about.file_type().is_block_device() {
+        return refuse("it is no block device");
+    }
+    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+    let is_mounted = is_mounted(folder)?;
+    if is_mounted && fs::metadata(folder)?.dev() != about.rdev() {
+        return refuse(&format!("something else is mounted at {}", folder.display()));
+    }
+    if !is_mounted && has_volumes(folder)? {
+        return refuse("this node has volumes on its own disk: remove the setting, move them away, and delete their old data first");
+    }
+    let noted = match fs::read_to_string(note) {
+        Err(error) if error.kind() == ErrorKind::NotFound => None,
+        noted => Some(noted?),
+    };
+    let found = uuid_of(&File::open(device)?)?;
+    if noted.is_some() && noted != found {
+        return refuse(&format!("it is not the device that has this node's volumes; if that one is lost, delete {}", note.display()));
+    }
+    if noted.is_none() {
+        let uuid = found.map_or_else(|| format(device), Ok)?;
+        process::replace(note, uuid.as_bytes(), 0o600).and_then(|()| sync_folder_of(note))?;
+    }
+    if is_mounted { Ok(()) } else { Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?) }
+}
+
+/// Whether the folder of a cluster's project has anything but hidden files.
+fn has_volumes(folder: &Path) -> io::Result<bool> {
+    for cluster in fs::read_dir(folder)? {
+        for project in fs::read_dir(cluster?.path())? {
+            for volume in fs::read_dir(project?.path())? {
+                if !volume?.file_name().as_encoded_bytes().starts_with(b".") {
+                    return Ok(true);
+                }
+            }
+        }
+    }
+    Ok(false)
+}
+
+/// The UUID of the device's file system, if that is ext4 with [`LABEL`]. The offsets are from the kernel's ext4 documentation, "Super Block".
+fn uuid_of(device: &File) -> io::Result<Option<String>> {
+    let mut block = [0; 1024];
+    device.read_exact_at(&mut block, 1024)?;
+    let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(LABEL.as_bytes()) && block[0x78 + LABEL.len()] == 0;
+    let part = |(from, to): (usize, usize)| block[0x68..][from..to].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
+    Ok(is_ours.then(|| [(0, 4), (4, 6), (6, 8), (8, 10), (10, 16)].map(part).join("-")))
+}
+
+/// Makes a file system on a blank device. Returns its UUID.
+fn format(device: &Path) -> io::Result<String> {
+    // open(2): with O_EXCL, this fails if the device or one of its partitions is in use.
+    if !is_blank(&File::options().read(true).custom_flags(libc::O_EXCL).open(device)?)? {
+        let remedy = format!("`mkfs.ext4 -L {LABEL} {}` erases it for Disco", device.display());
+        return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
+    }
+    let file = File::open(device)?;
+    // The device has only zeros, and other tasks wait for this.
+    tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
+    uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` has made no file system"))
+}
+
+/// Whether the edges of the device and samples from all over it have only zeros.
+fn is_blank(mut device: &File) -> io::Result<bool> {
+    let last = device.seek(SeekFrom::End(0))?.saturating_sub(PIECE_BYTES);
+    let edges = (0..EDGE_BYTES.min(last + 1)).step_by(PIECE_BYTES as usize).flat_map(|at| [at, last - at]);
+    let mut piece = vec![0; PIECE_BYTES as usize];
+    for at in edges.chain((1..SAMPLES).map(|sample| last / SAMPLES * sample)) {
+        device.read_exact_at(&mut piece, at)?;
+        if piece.iter().any(|byte| *byte != 0) {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_byte_at_an_edge_or_a_larger_piece_anywhere_is_data() {
+        const SIZE: u64 = 64 << 20;
+        for (at, length) in [(0, 0), (510, 1), (EDGE_BYTES - 1, 1), (SIZE - EDGE_BYTES, 1), (SIZE - 1, 1), (29 << 20, 256 << 10)] {
+            let file = tempfile::tempfile().expect("a temporary file");
+            file.set_len(SIZE).and_then(|()| file.write_all_at(&vec![1; length], at)).expect("the disk works");
+            assert_eq!(is_blank(&file).expect("the disk works"), length == 0, "{length} bytes at {at}");
+        }
+    }
+}

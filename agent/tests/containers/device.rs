@@ -1,0 +1,86 @@
+//! Tests a node that gives a device for its volumes.
+
+use crate::{
+    rig::{Ground, busybox},
+    sizes::with_size,
+};
+use agent::drivers::{runner::storage::device::release, syscall};
+use rustix::mount::{UnmountFlags, unmount};
+use std::{
+    fs::{self, File},
+    os::unix::fs::{FileExt, MetadataExt},
+    path::PathBuf,
+    process::Command,
+};
+
+/// A blank disk, and its path. It exists as long as the file is open.
+fn disk() -> (File, String) {
+    let content = tempfile::tempfile().expect("a temporary file");
+    content.set_len(128 << 20).expect("the disk works");
+    let control = File::open("/dev/loop-control").expect("this test needs loop devices");
+    let bind = |_| {
+        let path = format!("/dev/loop{}", syscall::free_loop_device(&control).ok()?);
+        let device = File::options().read(true).write(true).open(&path).ok()?;
+        syscall::bind_loop_device(&device, &content, 4096).ok().map(|()| (device, path))
+    };
+    // Other tests may take a device first.
+    (0..100).find_map(bind).expect("a loop device is free")
+}
+
+/// Unmounts a folder, also if the test fails.
+struct Unmount(PathBuf);
+
+impl Drop for Unmount {
+    fn drop(&mut self) {
+        let _ = unmount(&self.0, UnmountFlags::DETACH);
+    }
+}
+
+#[test]
+fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
+    let ((blank, own), (used, other)) = (disk(), disk());
+    let mut ground = Ground::new();
+    let (image, folder) = (busybox(&ground), ground.tasks().join("volumes"));
+    let _unmount = Unmount(folder.clone());
+    let (volume, note, mut number) = (ground.volumes().join("_/db.7"), folder.with_extension("device"), 0);
+    let mut run = |device: Option<&str>, mib| {
+        ground.volumes_device = device.map(str::to_owned);
+        let mut rig = ground.connect();
+        number += 1;
+        rig.try_start(&with_size(number, mib, "echo row >>/data/rows; wc -l </data/rows"), &image)?;
+        rig.ended();
+        Ok::<_, String>(rig.output(number).join(" "))
+    };
+    let refused =
+        |result: Result<String, String>, words: &str| assert!(result.as_ref().is_err_and(|why| why.contains(words)), "{result:?}");
+
+    // The device would hide the volumes that the node has.
+    assert_eq!(run(None, None).as_deref(), Ok("1"));
+    refused(run(Some(&own), None), "has volumes on its own disk");
+    fs::remove_dir_all(&volume).expect("the disk works");
+    refused(run(Some("/dev/null"), None), "no block device");
+    assert!(Command::new("mkfs.ext4").args(["-q", &other]).status().is_ok_and(|status| status.success()));
+    let start = || {
+        let mut bytes = vec![0; 1 << 20];
+        used.read_exact_at(&mut bytes, 0).map(|()| bytes).expect("the device works")
+    };
+    let before = start();
+    refused(run(Some(&other), None), "it is not blank");
+    assert!(start() == before && !note.exists());
+
+    assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
+    assert_eq!(fs::metadata(&volume).map(|about| about.dev()).ok(), blank.metadata().map(|about| about.rdev()).ok());
+    // As after a restart of the machine. Then the setting may be missing, and the device's name may belong to another disk.
+    unmount(&folder, UnmountFlags::DETACH).expect("it is mounted");
+    refused(run(None, None), "set `volumes_device` again");
+    refused(run(Some("/dev/none"), None), "No such file");
+    let (_new, new) = disk();
+    refused(run(Some(&new), None), "not the device that has this node's volumes");
+    assert_eq!(run(Some(&own), Some(16)).as_deref(), Ok("2"));
+
+    release(&folder).expect("the tasks have ended");
+    assert!(!fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted").contains(&*folder.to_string_lossy()));
+    // A new node takes the device again.
+    fs::remove_file(&note).expect("the disk works");
+    assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
+}
