@@ -43,9 +43,12 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     let (image, folder) = (busybox(&ground), ground.tasks().join("volumes"));
     let _unmount = Unmount(folder.clone());
     let (volume, note, mut number) = (ground.volumes().join("_/db.7"), folder.with_extension("device"), 0);
+    // A runner without tasks and without a daemon would end.
+    let mut daemons = Vec::new();
     let mut run = |device: Option<&str>, mib| {
         ground.volumes_device = device.map(str::to_owned);
-        let mut rig = ground.connect();
+        daemons.push(ground.connect());
+        let rig = daemons.last_mut().expect("it was just added");
         number += 1;
         rig.try_start(&with_size(number, mib, "echo row >>/data/rows; wc -l </data/rows"), &image)?;
         rig.ended();

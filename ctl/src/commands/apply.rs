@@ -75,13 +75,22 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     done(&session, &document, "applied")
 }
 
-/// The services to wait for: those that change now. If nothing changes, those that an earlier apply left unfinished: if an update has
-/// stopped, a second apply must not report success.
+/// The services to wait for: those that change now, or whose volume gets another size. If nothing changes, those that an earlier apply left
+/// unfinished: if an update has stopped, a second apply must not report success.
 fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
     if changes.is_empty() {
         return unfinished(project, status);
     }
-    difference::services(changes).iter().map(|name| project.full_name(name)).collect()
+    let resized = changes.iter().filter(|change| change.detail.starts_with("size "));
+    let resized: Vec<String> = resized.filter_map(|change| Some(project.full_name(change.subject.strip_prefix("volume ")?))).collect();
+    let users = status.volumes.iter().filter(|volume| resized.contains(&volume.name)).flat_map(|volume| volume.used_by.clone());
+    let mut names: Vec<String> = difference::services(changes).iter().map(|name| project.full_name(name)).collect();
+    for user in users {
+        if !names.contains(&user) && single_of(&user).is_none() {
+            names.push(user);
+        }
+    }
+    names
 }
 
 /// The project's services whose last update is not complete.

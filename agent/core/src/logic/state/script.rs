@@ -123,7 +123,7 @@ impl State {
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }
-        self.stop_resized(&sizes);
+        self.replace_resized(&sizes);
         self.event(
             "script.reloaded",
             project.name(),

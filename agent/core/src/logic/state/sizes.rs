@@ -2,7 +2,7 @@
 
 use super::State;
 use crate::model::task::TaskState;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
     /// The most bytes that a volume of this full name may take; `None`: it has no limit.
@@ -16,12 +16,18 @@ impl State {
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 
-    /// Stops the tasks whose volumes have another size now. Finished jobs do not run again. `before`: an earlier `volume_sizes`.
-    pub(super) fn stop_resized(&mut self, before: &BTreeMap<String, u64>) {
-        let now = self.volume_sizes();
-        for task in self.tasks.values_mut().filter(|task| task.seen.state != TaskState::Exited) {
+    /// Replaces the tasks whose volumes have another size now. Finished jobs do not run again. `before`: an earlier `volume_sizes`.
+    pub(super) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
+        let (now, mut services) = (self.volume_sizes(), BTreeSet::new());
+        for task in self.tasks.values_mut().filter(|task| task.wanted && task.seen.state != TaskState::Exited) {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
-            task.wanted &= !spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name)));
+            if spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name))) {
+                // All stop at once: the size changes only when no task has the volume, and updates may wait for each other.
+                task.wanted = false;
+                services.insert(task.service.clone());
+            }
         }
+        // An update shows whether the new tasks start.
+        services.iter().for_each(|service| self.replace_tasks(service, "the size of its volume has changed"));
     }
 }
