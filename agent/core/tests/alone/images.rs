@@ -68,7 +68,19 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
     let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
     let spec = ServiceSpec { container, ports: vec![PortSpec { port: 80, public: Some(8080), udp: false }], ..ServiceSpec::default() };
     let (number, service, volumes, link_ports) = (TaskNumber(7), "web".into(), vec![], Default::default());
-    let order = TaskOrder { number, service, version: 1, wanted: true, spec, hold: None, user: None, volumes, link_ports, drains: false };
+    let order = TaskOrder {
+        number,
+        service,
+        version: 1,
+        wanted: true,
+        spec,
+        hold: None,
+        user: None,
+        volumes,
+        link_ports,
+        drains: false,
+        sizes: Default::default(),
+    };
     let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);
     assert_eq!(handle(Input::Task { number, event: TaskEvent::Fetched }), (Some(0), true));
