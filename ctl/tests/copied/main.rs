@@ -6,6 +6,7 @@ mod common;
 mod killed;
 mod options;
 mod restored;
+mod sizes;
 #[path = "../live_services/tasks.rs"]
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;

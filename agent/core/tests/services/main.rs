@@ -12,5 +12,6 @@ mod restored;
 mod rolls;
 mod schedules;
 mod single;
+mod sizes;
 mod state;
 mod volumes;
