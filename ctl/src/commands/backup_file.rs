@@ -27,11 +27,20 @@ const PIECE_MAX: Duration = Duration::from_secs(60);
 pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failure> {
     let what = format!("cannot write the backup {file}");
     let path = absolute(file).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
-    check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
+    let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
     let passphrase = new_passphrase(session.out).await?;
+    if let Some(earlier) = earlier {
+        // A person who has lost a cluster may type `backup` for `restore`.
+        let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster;
+        if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
+            let failure = Failure::negative(what).because("this file exists, and has another passphrase or is of another cluster");
+            return Err(failure.hint("choose another name"));
+        }
+    }
     let key = smol::unblock(move || Key::new(&passphrase, age::WORK)).await;
     let set = Change::SecretSet(v1::SecretSet { name: BACKUP_KEY.into(), value: key.to_bytes() });
     let index = session.client.change(&Project::FIRST, set).await.map_err(|e| e.failure(what.as_str()))?.index;
+    let what = format!("{what}; the nightly backups have the new passphrase already");
     let mut pieces = session.client.backup(index).await.map_err(|e| e.failure(what.as_str()))?;
     let failed = |why: &str| Failure::negative(what.as_str()).because(why);
     let mut bytes = Vec::new();
@@ -60,12 +69,12 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Refuses to replace another file than a backup, and a folder that does not exist.
-fn check_place(path: &Path) -> Result<(), Failure> {
+/// Refuses to replace another file than a backup, and a folder that does not exist. Returns the file that is there.
+fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     match read_whole(path, BACKUP_BYTES_MAX as u64) {
-        Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(()),
+        Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(Some(bytes)),
         Ok(_) => Err(Failure::negative("this file exists, and is no backup").hint("choose another name")),
-        Err(error) if error.kind() == ErrorKind::NotFound && path.parent().is_some_and(Path::is_dir) => Ok(()),
+        Err(error) if error.kind() == ErrorKind::NotFound && path.parent().is_some_and(Path::is_dir) => Ok(None),
         Err(error) => Err(Failure::negative("this place cannot be used").caused_by(&error)),
     }
 }
@@ -97,8 +106,12 @@ pub(super) async fn read(out: Out, file: &str) -> Result<(ClusterBackup, Vec<u8>
     let failed = || Failure::negative(format!("cannot use the backup {file}"));
     let bytes = read_whole(Path::new(file), BACKUP_BYTES_MAX as u64).map_err(|e| failed().caused_by(&e))?;
     let passphrase = passphrase(out, &format!("passphrase of {file}")).await?;
-    let content = smol::unblock(move || Key::of(&bytes, &passphrase)?.open(&bytes)).await.map_err(|e| failed().caused_by(&e))?;
-    Ok((ClusterBackup::read(&content).map_err(|why| failed().because(why))?, content))
+    open(bytes, passphrase).await.map_err(|why| failed().because(why))
+}
+
+async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<(ClusterBackup, Vec<u8>), String> {
+    let content = smol::unblock(move || Key::of(&file, &passphrase)?.open(&file)).await.map_err(|error| error.to_string())?;
+    Ok((ClusterBackup::read(&content)?, content))
 }
 
 /// ``cluster `lab` with 2 services, 1 secret and 1 volume``

@@ -66,6 +66,9 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     project.check_may_restore()?;
     project.out.say(format!("the backup is {} old, and has {}", age(now_ms(), backup.at_ms), backup_file::summary(backup)));
     backup_file::warn(project.out, backup);
+    if backup.state.sets_dns() {
+        project.out.say("warning: the new cluster at once points the DNS records of all public names to itself");
+    }
     let question = "If that cluster still runs, its services will run twice. Restore it on the machines of client.js?";
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }

@@ -126,12 +126,18 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     // The cluster never deletes a folder of a node.
     let stays = volume.name.starts_with('/');
-    let then = if stays { "The folder stays" } else { "Its data is deleted after 7 days" };
+    // After `disco restore`, a volume that is not filled yet is on a node of the old cluster.
+    let has_data = status.nodes.iter().any(|node| node.id == volume.node);
+    let then = match (stays, has_data) {
+        (true, _) => "The folder stays",
+        (false, true) => "Its data is deleted after 7 days",
+        (false, false) => "The cluster forgets its copies, and no command brings it back",
+    };
     if !ask(session.out, yes, &format!("{then}. Give up {}?", screen::sentence(volume, &status))).await? {
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
-    let back = if stays { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
+    let back = if stays || !has_data { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 

@@ -31,7 +31,7 @@ impl Project {
             Some(settled) if !settled.journal.is_new() && !self.is_restored() && !settled.journal.is_unfinished(STEP) => {
                 Err(Failure::negative(format!("this folder has the cluster `{}` already", settled.cluster.name))
                     .because("a restore makes a new cluster")
-                    .hint("use a new folder with the same client.js; if this cluster is lost for good, `disco destroy` removes the rest of it"))
+                    .hint("use a new folder with the same client.js. Destroy this cluster only after the restore: it may have newer data"))
             }
             _ => Ok(()),
         }
