@@ -80,7 +80,7 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
     let damaged = vec![1; 32 << 20];
     fs::write(path(&ground), &damaged).expect("the disk works");
     let why = rig.try_start(&look(7), &image).expect_err("the file system is damaged");
-    assert!(why.contains("`e2fsck -f "), "{why}");
+    assert!(why.contains(" e2fsck -f "), "{why}");
     assert!(fs::read(path(&ground)).is_ok_and(|file| file == damaged), "the file is not formatted again");
     ground.assert_clean();
 }

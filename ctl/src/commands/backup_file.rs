@@ -31,7 +31,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let passphrase = new_passphrase(session.out).await?;
     if let Some(earlier) = earlier {
         // A person who has lost a cluster may type `backup` for `restore`.
-        let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster;
+        let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
         if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
             let failure = Failure::negative(what).because("this file exists, and has another passphrase or is of another cluster");
             return Err(failure.hint("choose another name"));

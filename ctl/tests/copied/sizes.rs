@@ -7,7 +7,9 @@ use std::fs;
 fn loop_devices(project: &Project) -> usize {
     let devices = fs::read_dir("/sys/block").expect("sysfs is mounted").flatten();
     let files = devices.filter_map(|device| fs::read_to_string(device.path().join("loop/backing_file")).ok());
-    files.filter(|file| file.contains(&*project.path().to_string_lossy())).count()
+    // The path lacks its beginning if the mount that it was opened on is gone.
+    let folder = project.path().file_name().expect("the folder has a name").to_string_lossy();
+    files.filter(|file| file.contains(&*folder)).count()
 }
 
 /// Waits until the service writes to a volume of this size that has more than these lines.

@@ -46,3 +46,13 @@ fn only_a_change_of_the_size_replaces_tasks_and_only_those_of_that_volume() {
         assert_eq!(task(&cluster, "other"), other);
     }
 }
+
+#[test]
+fn a_change_of_the_size_never_falls_back_to_an_older_program() {
+    let mut cluster = with_db();
+    cluster.set("db", with("b", &["data"]));
+    cluster.settle();
+    declare(&mut cluster, Some(1 << 30));
+    let service = cluster.service("db");
+    assert_eq!(service.last_completed.map(|version| &service.specs[&version]), Some(service.spec()));
+}

@@ -54,7 +54,12 @@ pub const KEYS: &[Key] = &[
     row("alone_after", "TIME", "if no manager answers this long after the start, follow the stored orders (default 30s)", "1s to 3600s"),
     row("on_stop", "WHAT", "what happens to this node's tasks at SIGTERM: keep or stop (default keep)", "keep or stop"),
     row("runner", "SOCKET", "where the process that runs tasks listens (default: this node starts one)", "a path"),
-    row("volumes_device", "DEVICE", "a blank disk or partition for all volumes of this node, which formats it", "a path, like /dev/sdb"),
+    row(
+        "volumes_device",
+        "DEVICE",
+        "a blank disk or partition for this node's volumes; the node formats it",
+        "a path below /dev/disk/by-id",
+    ),
     row("external_commands_max", "N", "programs that scripts may run at once (default 16)", "1 to 16"),
     row("log", "FILTER", "which messages to write to stderr (default info)", FILTER_ALLOWED),
     row("instance", "ID", "the provider's id of this machine", NAME),

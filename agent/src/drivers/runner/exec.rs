@@ -60,6 +60,8 @@ const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 pub(super) struct Beside {
     pub node: Arc<NodeInfo>,
     pub task: TaskFile,
+    /// See `Running::has_begun`.
+    pub has_begun: bool,
     pub means: Means,
     /// Closes when all programs beside tasks must end.
     pub over: Receiver<()>,
@@ -74,6 +76,7 @@ impl Beside {
 
 /// Runs the program and forwards its input and output, until the program has ended or the connection is closed.
 pub(super) async fn serve(stream: &Async<UnixStream>, beside: Result<Beside, String>, order: ExecOrder) -> io::Result<()> {
+    let beside = beside.and_then(|beside| if beside.has_begun { Ok(beside) } else { Err("the task has not started yet".into()) });
     let started = match beside {
         Ok(beside) => {
             let over = beside.over.clone();

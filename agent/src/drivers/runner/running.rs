@@ -29,11 +29,13 @@ pub(super) struct Running {
     is_copied: bool,
     /// A program has run in the environment of the task.
     pub used: bool,
+    /// The task's program has begun. Before that, a container still has the node's root file system.
+    pub has_begun: bool,
     _reserved: Reserved,
 }
 
 impl Running {
-    pub fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved) -> Running {
+    pub fn new(task: &TaskFile, stop: Sender<StopWish>, linked: Sender<()>, reserved: Reserved, has_begun: bool) -> Running {
         let (ports, pid, cgroup) = (task.ports.clone(), task.pid, task.cgroup.clone());
         Running {
             ports,
@@ -48,13 +50,14 @@ impl Running {
             is_paused: false,
             is_copied: false,
             used: false,
+            has_begun,
             _reserved: reserved,
         }
     }
 
     /// `ready`: whether the task counts as running at once if it has no health check.
     pub fn up(&self, ready: bool) -> TaskEvent {
-        let ready = self.checks.as_ref().map_or(ready, |checks| checks.passed);
+        let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
         TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
     }
 

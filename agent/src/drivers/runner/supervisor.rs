@@ -168,6 +168,7 @@ impl Supervisor {
                     self.beside -= 1;
                     match (built, self.running.get_mut(&number)) {
                         (Ok(()), Some(running)) => {
+                            running.has_begun = true;
                             running.go_on_checking();
                             let up = running.up(false);
                             self.tell(number, up);
@@ -389,10 +390,10 @@ impl Supervisor {
         if self.renewal.is_some() {
             return Err("the program that runs the tasks is being replaced: try again".into());
         }
-        let task = if self.running.contains_key(&number) { self.record_of(number).await } else { None };
-        let task = task.ok_or_else(|| format!("task {} does not run", number.0))?;
+        let found = self.running.get(&number).map(|running| running.has_begun).zip(self.record_of(number).await);
+        let (has_begun, task) = found.ok_or_else(|| format!("task {} does not run", number.0))?;
         let node = self.daemon.as_ref().map(|daemon| daemon.node.clone()).ok_or("no daemon is connected")?;
-        Ok(Beside { node, task, means: self.means.clone(), over: self.beside_over.1.clone() })
+        Ok(Beside { node, task, has_begun, means: self.means.clone(), over: self.beside_over.1.clone() })
     }
 
     async fn record_of(&self, number: TaskNumber) -> Option<TaskFile> {
@@ -412,7 +413,7 @@ impl Supervisor {
     ) {
         let ((stop, wishes), (linked, opened)) = (async_channel::bounded(4), async_channel::bounded(1));
         let number = task.number();
-        self.running.insert(number, Running::new(&task, stop, linked, reserved));
+        self.running.insert(number, Running::new(&task, stop, linked, reserved, building.is_none()));
         if single_of(&task.order.service).is_some() {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }

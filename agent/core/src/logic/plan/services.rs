@@ -437,7 +437,9 @@ impl<'a> ServicePlan<'a> {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
                     self.end_rollout(Rollout::Stopped(why));
-                    if service.spec().update.rollback && service.rollback_target().is_some() {
+                    // After a new size of a volume, the present spec has worked before. An older one would not help.
+                    let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());
+                    if service.spec().update.rollback && is_new && service.rollback_target().is_some() {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));
                     }
                 }

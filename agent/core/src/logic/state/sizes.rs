@@ -1,7 +1,7 @@
 //! The sizes of volumes. A node gives a volume its size before a task starts, so a change of the size replaces the volume's tasks.
 
 use super::State;
-use crate::model::task::TaskState;
+use crate::model::{service::Rollout, task::TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
@@ -27,7 +27,13 @@ impl State {
                 services.insert(task.service.clone());
             }
         }
-        // An update shows whether the new tasks start.
-        services.iter().for_each(|service| self.replace_tasks(service, "the size of its volume has changed"));
+        for name in &services {
+            // If the update waits or stops, the plan starts the last completed version. That must not be an older image.
+            if let Some(service) = self.services.get_mut(name).filter(|service| service.roll == Rollout::Done) {
+                service.last_completed = Some(service.version);
+            }
+            // An update shows whether the new tasks start.
+            self.replace_tasks(name, "the size of its volume has changed");
+        }
     }
 }

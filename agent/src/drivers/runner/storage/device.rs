@@ -94,7 +94,14 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
         let uuid = found.map_or_else(|| format(device), Ok)?;
         process::replace(note, uuid.as_bytes(), 0o600).and_then(|()| sync_folder_of(note))?;
     }
-    if is_mounted { Ok(()) } else { Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?) }
+    if is_mounted {
+        return Ok(());
+    }
+    // The device is not in /etc/fstab, so the start of the machine has not checked it. Containers of an earlier runner may still use it.
+    if open_unused(device).is_ok() {
+        tool::check(&File::open(device)?, "-p")?;
+    }
+    Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?)
 }
 
 /// Whether the folder of a cluster's project has anything but hidden files.
@@ -120,10 +127,14 @@ fn uuid_of(device: &File) -> io::Result<Option<String>> {
     Ok(is_ours.then(|| [(0, 4), (4, 6), (6, 8), (8, 10), (10, 16)].map(part).join("-")))
 }
 
+/// Fails if the device or one of its partitions is in use (open(2), O_EXCL).
+fn open_unused(device: &Path) -> io::Result<File> {
+    File::options().read(true).custom_flags(libc::O_EXCL).open(device)
+}
+
 /// Makes a file system on a blank device. Returns its UUID.
 fn format(device: &Path) -> io::Result<String> {
-    // open(2): with O_EXCL, this fails if the device or one of its partitions is in use.
-    if !is_blank(&File::options().read(true).custom_flags(libc::O_EXCL).open(device)?)? {
+    if !is_blank(&open_unused(device)?)? {
         let remedy = format!("`mkfs.ext4 -L {LABEL} {}` erases it for Disco", device.display());
         return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
     }

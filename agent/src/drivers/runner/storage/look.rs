@@ -17,9 +17,13 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 /// # Errors
 /// The volume has a size, and cannot be mounted.
 pub fn look(path: &Path) -> io::Result<VolumeData> {
+    count(path, Some(Instant::now() + COUNT_FOR))
+}
+
+/// `until`: when to stop counting; `None`: count all files.
+pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
     let mounted = path.is_file().then(|| sized::mount(path)).transpose()?;
     let top = mounted.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data);
-    let until = Instant::now() + COUNT_FOR;
     let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
     let mut folders = vec![top];
     while let Some(folder) = folders.pop() {
@@ -34,7 +38,7 @@ pub fn look(path: &Path) -> io::Result<VolumeData> {
             // A file with several names counts once.
             data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
         }
-        if Instant::now() >= until && !folders.is_empty() {
+        if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {
             data.is_partial = true;
             break;
         }

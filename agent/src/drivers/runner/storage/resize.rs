@@ -1,10 +1,10 @@
 //! Gives a volume the size that cluster.js declares, before a task starts.
 //!
 //! A volume that grows is enlarged in place. For any other change, the files are copied beside the volume, and one rename exchanges the
-//! two. So an interruption or a failure leaves the volume as it was.
+//! two. So an interruption or a failure leaves the volume as it was. After an interrupted growth, the next start repairs and finishes it.
 
 use super::{
-    look::look,
+    look::count,
     paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove},
     sized,
     tool::{self, INPUT},
@@ -25,7 +25,7 @@ use std::{
 /// How long to wait for other users of the volume to end.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// A volume that grows by a larger factor is written anew: its journal would be too small, and resize2fs might have to move data.
+/// A volume that grows by a larger factor in one step is written anew: its journal would be too small, and resize2fs might have to move data.
 const GROWTH_MAX: u64 = 16;
 
 enum Attempt {
@@ -129,14 +129,13 @@ fn try_lock(path: &Path) -> io::Result<(File, bool)> {
 }
 
 fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
-    // e2fsck(8): up to 3, it has corrected all errors.
-    let checked = tool::run(tool::command(&format!("e2fsck {flags} {INPUT}")), file, 3);
-    checked.map_err(|error| io::Error::other(format!("{error}; `e2fsck -f {}` on its node repairs it", path.display())))
+    tool::check(file, flags)
+        .map_err(|error| io::Error::other(format!("{error}; `flock {0} e2fsck -f {0}` on its node repairs it", path.display())))
 }
 
 fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
-    // resize2fs demands a full check.
-    check(file, path, "-f -p")?;
+    // resize2fs demands a full check. If it was interrupted, it has left errors in its own tables, which `-p` does not repair.
+    check(file, path, if beside(path, GROWS).exists() { "-f -y" } else { "-f -p" })?;
     File::create(beside(path, GROWS))?;
     sync_folder_of(path)?;
     file.set_len(bytes)?;
@@ -149,7 +148,7 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Copies the files into a new folder or file, which then takes the volume's place.
 fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
-    let (spare, data) = (beside(path, SPARE), look(path)?);
+    let (spare, data) = (beside(path, SPARE), count(path, None)?);
     if !data.exists {
         // No task has filled the volume yet.
         fs::remove_file(path)?;

@@ -8,7 +8,7 @@
 //! lock as long as the device has the file. Programs that work on the file itself hold the same lock.
 
 use super::{
-    paths::{MOUNT, SPARE, beside, remove},
+    paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
 };
 use crate::{
@@ -126,6 +126,12 @@ fn device_for(path: &Path) -> io::Result<File> {
 pub fn mount(path: &Path) -> io::Result<Mounted> {
     need_root()?;
     let device = device_for(path)?;
+    if beside(path, GROWS).exists() {
+        return Err(io::Error::new(
+            ErrorKind::ResourceBusy,
+            "its file system is being enlarged: the next start of its service finishes that",
+        ));
+    }
     let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
     let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", &name)?;
@@ -133,7 +139,12 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     fsconfig_set_flag(&context, "discard")?;
     fsconfig_set_string(&context, "errors", "remount-ro")?;
     fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
-    Ok(Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?))
+    let mounted = Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?);
+    // A damaged volume must not pass for one that was never filled: a task would begin without data, and a new size would delete the file.
+    if !mounted.data().try_exists()? && fs::read_dir(mounted.data().with_file_name("lost+found"))?.next().is_some() {
+        return Err(io::Error::other(format!("a repair has moved the files of {} to lost+found: move them to `{DATA}`", path.display())));
+    }
+    Ok(mounted)
 }
 
 /// Mounts the volume at a folder, and returns that. It contains [`DATA`]. The mounts of this process must be separate from the node's.

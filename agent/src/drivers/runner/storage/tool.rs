@@ -41,3 +41,12 @@ pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
     let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
     Err(io::Error::other(format!("`{name}` has failed ({status}): {said}")))
 }
+
+/// Checks and repairs the ext4 file system in a file or on a device.
+///
+/// # Errors
+/// As [`run`], or errors are left.
+pub fn check(input: &File, flags: &str) -> io::Result<()> {
+    // e2fsck(8): with an exit code of up to 3, it has corrected all errors.
+    run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)
+}
