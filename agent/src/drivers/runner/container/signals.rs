@@ -39,6 +39,10 @@ fn parse(text: &str) -> Option<u32> {
 
 /// Whether a process handles this signal, or waits for signals.
 pub fn hears(pid: u32, signal: i32) -> bool {
+    // SIGKILL needs no handler. If the other processes got it first, the first one would go on without them for a moment.
+    if signal == libc::SIGKILL {
+        return true;
+    }
     let read = |path: String| fs::read_to_string(path).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     // While a thread waits in sigwait(3), its signals do not count as blocked.
@@ -54,6 +58,11 @@ fn hears_by(status: &str, signal: i32) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn sigkill_goes_to_the_first_process() {
+        assert!(hears(std::process::id(), libc::SIGKILL));
+    }
 
     #[test]
     fn signals_have_names_and_numbers() {
