@@ -11,6 +11,8 @@ use std::{collections::BTreeMap, fmt};
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget of a peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
+/// The only peak that may be higher, and its highest budget: the process that copies a volume keeps the index of its repository in memory.
+const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
 /// How much anonymous memory may grow because of repeated work, in bytes. More than this counts as endless growth.
 const GROWTH_MAX: u64 = 262_144;
 /// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests to
@@ -124,8 +126,9 @@ impl Budgets {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {
             for (all, max) in [(&lines.states, STATE_MAX), (&lines.peaks, PEAK_MAX)] {
-                if let Some((name, bytes)) = all.iter().find(|(_, bytes)| **bytes > max) {
-                    return Err(BudgetError::TooMuch { state: format!("{architecture}.{name}"), bytes: *bytes, max });
+                let max_of = |name: &str| if name == COPYING_MAX.0 && max == PEAK_MAX { COPYING_MAX.1 } else { max };
+                if let Some((name, bytes)) = all.iter().find(|(name, bytes)| **bytes > max_of(name)) {
+                    return Err(BudgetError::TooMuch { state: format!("{architecture}.{name}"), bytes: *bytes, max: max_of(name) });
                 }
             }
         }

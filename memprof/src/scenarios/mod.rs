@@ -3,6 +3,7 @@
 //! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares them with the budgets.
 
 mod capped;
+mod copies;
 mod deploys;
 mod executor;
 mod hooks;
@@ -212,6 +213,7 @@ pub const ALL: &[Scenario] = &[
     Scenario { name: "leader-changes", run: leader_changes::run },
     Scenario { name: "nine", run: nine_nodes::run },
     Scenario { name: "snapshot", run: snapshot::run },
+    Scenario { name: "copies", run: copies::run },
     Scenario { name: "hooks", run: hooks::run },
     Scenario { name: "load", run: under_load::run },
     Scenario { name: "script", run: script::run },
@@ -249,6 +251,8 @@ pub const PHASES: &[&str] = &[
     snapshot::AFTER,
     script::STEADY,
     script::AFTER,
+    copies::PHASE,
+    copies::AFTER,
     hooks::PHASE,
     deploys::PHASE,
     joins::PHASE,
