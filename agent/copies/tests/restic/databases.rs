@@ -70,7 +70,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
     fs::create_dir(&data).and_then(|()| fs::create_dir(&repository)).expect("folders");
     let mut place = Folder(repository);
     create(&mut place, &SECRET).expect("a repository");
-    let writer = Writer::start(&data.join("base"));
+    let mut writer = Writer::start(&data.join("base"));
 
     // Makes a copy and returns what SQLite says about it.
     let mut attempt = |round: u64, pauses: bool| {
@@ -95,11 +95,13 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
         String::from_utf8_lossy(&output.stdout).trim().to_owned()
     };
     let started = Instant::now();
-    for round in 0..20 {
+    let rounds: u64 = std::env::var("DISCO_ROUNDS").ok().and_then(|rounds| rounds.parse().ok()).unwrap_or(20);
+    for round in 0..rounds {
         assert_eq!(attempt(round, true), "ok", "round {round}");
     }
     let paused = started.elapsed();
     // At least one copy made without a pause must be broken. Otherwise the loop above does not prove that the pause helps.
-    let broken = (20..60).find(|round| attempt(*round, false) != "ok").expect("40 copies without a pause are all sound");
-    println!("20 copies in {paused:?}; copy {} without a pause was broken, after {:?}", broken - 19, started.elapsed());
+    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("40 copies without a pause are all sound");
+    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer has seen an error");
+    println!("{rounds} copies in {paused:?}; copy {broken} without a pause was broken, after {:?}", started.elapsed());
 }
