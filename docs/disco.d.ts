@@ -162,11 +162,14 @@ declare class Cluster {
   stack(stack: Stack): void;
   /** In configure(): how this volume is copied (docs/backups.md). Default: every night; `false`: only by `disco volume backup`.
    *  `every`: default "1d", at least "15m". `before`: a command that runs in the volume's service first. `pause`: how long the services may be
-   *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out. */
-  volume(name: string, options: { backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+   *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out.
+   *  `on_loss`: default "wait". With `restore` (at least "20s"), the newest copy takes the volume's place when its node is silent for this long.
+   *  Its services then stop if their node reaches no leader for two thirds of this time. */
+  volume(name: string, options: { on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /** In configure(): where the copies of this project's volumes go; default "node". `endpoint`: default Amazon's for `region`, whose default is
-   *  "us-east-1". `key`: holds ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3"). `rate`: bytes a second for each copy; default "20MiB". */
-  backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size }): void;
+   *  "us-east-1". `key`: holds ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3"). `rate`: bytes a second for each copy; default "20MiB".
+   *  `keep`: copies stay this long, and up to twice as long; default "60d", from "1d" to "366d". */
+  backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
   /** Calls `body` for each such event while this node leads. Call on() while cluster.js loads, in init() or in configure(). */
   on(event: EventName, body: (event: ClusterEvent) => unknown | Promise<unknown>): void;
 }

@@ -4,6 +4,7 @@ use disco_core::logic::supervisor::{BACKOFF_MS_MAX, STEADY_AFTER_MS, TaskSupervi
 use disco_core::model::{
     container::{ContainerSpec, Image},
     health::HealthLimits,
+    lease::LAPSED,
     limits::DRAIN_MS,
     service::{Restart, RestartPolicy, ServiceSpec},
     task::{Exit, Hold, ImageNews, NextImage, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskState},
@@ -50,6 +51,7 @@ fn calls(supervisor: &mut TaskSupervisor, now: u64) -> Vec<String> {
     let word = |call: TaskCall| match call {
         TaskCall::Start { order, .. } => format!("start {}", order.number.0),
         TaskCall::Stop { number, .. } => format!("stop {}", number.0),
+        TaskCall::Lease { since_ms } => format!("lease {since_ms}"),
         TaskCall::Secrets { number, .. } => format!("secrets {}", number.0),
         TaskCall::Pause { number, on } => format!("{} {}", if on { "pause" } else { "resume" }, number.0),
         TaskCall::Forget { number } => format!("forget {}", number.0),
@@ -456,4 +458,24 @@ fn a_task_whose_visitors_go_elsewhere_runs_on_for_a_moment() {
     calls(&mut supervisor, 200);
     supervisor.set_orders([leaves(false)]);
     assert_eq!(calls(&mut supervisor, 300), ["stop 1"], "the other tasks have failed meanwhile, so there is nothing to wait for");
+}
+
+#[test]
+fn a_task_with_a_lease_runs_only_while_the_node_has_one_whatever_its_restart_policy_is() {
+    let mut leased = restarting(RestartPolicy::Never, None);
+    let image = Image { name: "db".into(), digest: None };
+    leased.spec.container = Some(Box::new(ContainerSpec { lease_ms: Some(30_000), ..ContainerSpec::new(image) }));
+    let mut supervisor = supervisor(vec![leased]);
+    for since in [1_000, 50_000] {
+        assert_eq!(calls(&mut supervisor, since), ["fetch db for 1"]);
+        supervisor.handle(TaskNumber(1), TaskEvent::Fetched, since);
+        assert_eq!((calls(&mut supervisor, since), supervisor.deadline(), supervisor.lease_due()), (vec![], None, Some(0)));
+        supervisor.renew_lease(since);
+        assert_eq!(calls(&mut supervisor, since + 500), [format!("lease {since}"), "start 1".into()]);
+        supervisor.handle(TaskNumber(1), up(true), since + 600);
+        assert_eq!((supervisor.lease_due(), supervisor.deadline()), (Some(since + 3_000), Some(since + 20_000)));
+        assert_eq!(calls(&mut supervisor, since + 20_000), ["resume 1", "stop 1"]);
+        supervisor.handle(TaskNumber(1), TaskEvent::Failed { exit: Exit::Code(0), why: LAPSED.into() }, since + 21_000);
+        assert_eq!(supervisor.seen()[0].error, LAPSED);
+    }
 }

@@ -203,13 +203,13 @@ impl DataDir {
         let ingress = ingress.map(|ingress| codec::decode(&ingress)).transpose().map_err(damaged)?.unwrap_or_default();
         let secrets = sealed.and_then(|sealed| sealer.open(ASSIGNMENT.as_bytes(), &sealed));
         let secrets = secrets.map(|secrets| codec::decode(&secrets)).transpose().map_err(damaged)?;
-        Ok(Some(Orders { index, tasks, secrets: secrets.unwrap_or_default(), next_images: Vec::new(), links, ingress }))
+        Ok(Some(Orders { index, tasks, secrets: secrets.unwrap_or_default(), next_images: Vec::new(), links, ingress, lease: None }))
     }
 
     /// If the new assignment cannot be written, the old one is deleted: no assignment is better than an outdated one.
     pub fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
         // `next_images` are for updates, and no update continues without a leader.
-        let Orders { index, tasks, secrets, next_images: _, links, ingress } = orders;
+        let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _ } = orders;
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {

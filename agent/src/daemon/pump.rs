@@ -15,11 +15,15 @@ use crate::{
         links::Links,
         notify,
         peers::Peers,
+        runner::lease,
         runtime::Runtime,
         store::StoreHandle,
     },
     logic::replica::Replica,
-    model::io::{Effect, Input, Level},
+    model::{
+        io::{Effect, Input, Level},
+        task::TaskCall,
+    },
 };
 use std::{sync::Arc, time::Instant};
 
@@ -158,6 +162,11 @@ impl Pump {
                 }
             }
             Effect::Assignment(orders) => self.saved.assign(orders),
+            Effect::Task(TaskCall::Lease { since_ms }) => {
+                // In this order: a delay between the two readings makes the lease shorter.
+                let (boot_ms, age_ms) = (lease::boot_ms(), self.clock.now().mono.saturating_sub(since_ms));
+                self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
+            }
             Effect::Task(call) => {
                 self.api.activity.note(Work::Asked);
                 self.runtime.carry_out(call);

@@ -1,6 +1,6 @@
 //! Parses values with a unit, as people type them.
 
-use crate::terminal::local_time::LocalTime;
+use crate::terminal::local_time::{self, LocalTime};
 use crate::terminal::message::Failure;
 use agent::model::duration::duration_ms;
 
@@ -10,6 +10,16 @@ pub enum Since {
     /// This many milliseconds ago.
     Ago(u64),
     At(LocalTime),
+}
+
+impl Since {
+    /// Milliseconds since 1970.
+    pub fn at_ms(self, now_ms: u64) -> u64 {
+        match self {
+            Since::Ago(ago) => now_ms.saturating_sub(ago),
+            Since::At(time) => time.at_ms(now_ms, local_time::zone),
+        }
+    }
 }
 
 /// # Errors

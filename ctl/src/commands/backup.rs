@@ -5,7 +5,7 @@
 use super::session::ClusterSession;
 use crate::cluster::status_watch::StatusWatch;
 use crate::render::services::name_of;
-use crate::render::volumes::keeper_of;
+use crate::render::volumes::{self, keeper_of};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::terminal::progress::Progress;
@@ -59,18 +59,27 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
 pub struct Target<'a> {
     pub to: Option<&'a str>,
     pub name: Option<&'a str>,
+    /// Take the last copy until this time; `None`: the newest one.
+    pub at_ms: Option<u64>,
     pub yes: bool,
 }
 
-/// Makes a volume from the newest copy. Without another name, it takes the place of the present volume.
+/// Makes a volume from a copy. Without another name, it takes the place of the present volume.
 pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
-    let with_data = volume.copies.iter().filter(|copies| copies.at_ms > 0);
-    let copies = with_data.max_by_key(|copies| (copies.node.is_empty() || is_alive(&copies.node), copies.at_ms));
-    let copies = copies.ok_or_else(|| {
+    let all = volumes::copies(volume);
+    let oldest = all.first().ok_or_else(|| {
         Failure::negative(what.as_str()).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
+    let until = all.iter().filter(|copy| target.at_ms.is_none_or(|at_ms| copy.at_ms <= at_ms));
+    // If a person names a time, a much older copy on another node would be a surprise.
+    let copy = until.max_by_key(|copy| (target.at_ms.is_some() || copy.place.node.is_empty() || is_alive(&copy.place.node), copy.at_ms));
+    let copy = copy.ok_or_else(|| {
+        let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest.at_ms));
+        Failure::negative(what.as_str()).because(why).hint(format!("`disco volume copies {}` lists them", volume.name))
+    })?;
+    let copies = copy.place;
     let name = match target.name {
         Some(name) => session.project()?.full_name(name),
         None => volume.name.clone(),
@@ -85,16 +94,17 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
             node_named(status, nodes.find(|id| is_alive(id)).unwrap_or(&volume.node))?
         }
     };
-    let old = age(now_ms(), copies.at_ms);
+    let old = age(now_ms(), copy.at_ms);
     if name == volume.name {
         let lost = format!("What was written to {name} since then is not in it, but stays on {}", name_of(&volume.node, &status.nodes));
-        let question = format!("The newest copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
+        let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
     }
     let import = u64::from_be_bytes(agent::drivers::pki::random_bytes());
-    let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import };
+    let at_ms = target.at_ms.map(|_| copy.at_ms);
+    let request = v1::VolumeFromCopy { name: name.clone(), node: node.id.clone(), repository: copies.repository, import, at_ms };
     let reply = session.client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(what.as_str()))?;
     let progress = Progress::new(session.out);
     progress.line(format!("{} gets the copy of {name} from {}", node.name, keeper_of(copies, status)));

@@ -6,7 +6,7 @@
 //! log, which the node sends with each line.
 
 use super::{service, session::ClusterSession};
-use crate::args::{table::Logs, units::Since};
+use crate::args::table::Logs;
 use crate::render::json;
 use crate::render::services::name_of;
 use crate::terminal::local_time;
@@ -34,11 +34,7 @@ fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsReques
         service: project.full_name(&wanted.service),
         task: wanted.task.clone().map(full_name).unwrap_or_default(),
         follow: wanted.follow,
-        since_ms: match wanted.since {
-            None => 0,
-            Some(Since::Ago(ago)) => now_ms.saturating_sub(ago),
-            Some(Since::At(time)) => time.at_ms(now_ms, local_time::zone),
-        },
+        since_ms: wanted.since.map_or(0, |since| since.at_ms(now_ms)),
         tail: wanted.tail.unwrap_or(0),
         requests: wanted.requests,
     }

@@ -85,13 +85,18 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();
-    let data: Vec<String> = volumes::on(&status, &node.id).map(|volume| volumes::sentence(volume, &status)).collect();
+    let aside = volumes::aside_on(&status, &node.id).map(|old| format!("{} (may be newer than its copy)", volumes::numbered(old)));
+    let data: Vec<String> = volumes::on(&status, &node.id).map(|volume| volumes::sentence(volume, &status)).chain(aside).collect();
     let data = if data.is_empty() { String::new() } else { format!(" This deletes {}.", data.join(", ")) };
     if !ask(session.out, yes, &format!("Remove node {} ({}){instance}?{data}", node.name, screen::standing(&status, node))).await? {
         return Err(Failure::negative("nothing was removed"));
     }
     for volume in volumes::on(&status, &node.id) {
         give_up(&mut session, volume).await.map_err(|e| e.failure(what.as_str()))?;
+    }
+    for old in volumes::aside_on(&status, &node.id) {
+        let op = write_request::Op::VolumeDelete(v1::VolumeDelete { number: old.number });
+        session.client.write(op).await.map_err(|e| e.failure(what.as_str()))?;
     }
     let op = write_request::Op::NodeRemove(v1::NodeRemove { node: node.id.clone() });
     let reply = session.client.write(op).await.map_err(|e| e.failure(what))?;

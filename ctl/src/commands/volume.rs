@@ -25,9 +25,11 @@ pub async fn run(session: ClusterSession, command: VolumeCommand) -> Result<Exit
         VolumeCommand::Refill { name, from, to, yes } => refill(session, &name, &from, to.as_deref(), yes).await,
         VolumeCommand::Rm { name, yes } => remove(session, &name, yes).await,
         VolumeCommand::Backup { name, to } => backup::run(session, &name, to.as_deref()).await,
+        VolumeCommand::Copies { name } => copies(session, &name).await,
         VolumeCommand::Password { name } => password(session, &name).await,
-        VolumeCommand::Restore { name, to, new_name, yes } => {
-            restore(session, &name, Target { to: to.as_deref(), name: new_name.as_deref(), yes }).await
+        VolumeCommand::Restore { name, to, new_name, at, yes } => {
+            let at_ms = at.map(|at| at.at_ms(now_ms()));
+            restore(session, &name, Target { to: to.as_deref(), name: new_name.as_deref(), at_ms, yes }).await
         }
     }
 }
@@ -62,6 +64,21 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
         session.out.document(&document)?;
     } else {
         session.out.data(screen::details(volume, data.as_ref(), &status, now_ms()))?;
+    }
+    Ok(Exit::Done)
+}
+
+async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
+    let status = session.client.status(false).await.map_err(|e| e.failure(format!("cannot list the copies of volume `{name}`")))?;
+    let volume = find(&status.volumes, &session.project()?, name).ok_or_else(|| unknown(&status, name))?;
+    if session.out.json {
+        let one = |copy: screen::ListedCopy| {
+            let [node, bucket] = [&copy.place.node, &copy.place.bucket].map(|text| Some(text).filter(|text| !text.is_empty()));
+            serde_json::json!({ "at_ms": copy.at_ms, "node": node, "bucket": bucket, "snapshot": copy.snapshot })
+        };
+        session.out.document(&screen::copies(volume).into_iter().map(one).collect())?;
+    } else {
+        session.out.data(screen::copies_table(volume, &status, now_ms(), session.out.paint))?;
     }
     Ok(Exit::Done)
 }
@@ -147,12 +164,13 @@ async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::S
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
-/// Brings back a volume that was given up, or else makes one from the newest copy.
+/// Brings back a volume that was given up, or else makes one from a copy.
 async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
     let project = session.project()?;
-    let given_up = find_given_up(&status.given_up_volumes, &project, name).filter(|_| target.to.is_none() && target.name.is_none());
+    let given_up = find_given_up(&status.given_up_volumes, &project, name)
+        .filter(|_| target.to.is_none() && target.name.is_none() && target.at_ms.is_none());
     let Some(volume) = given_up else {
         let copied = find(&status.volumes, &project, name).ok_or_else(|| unknown(&status, name))?;
         return backup::restore(session, copied, &status, target).await;

@@ -1,8 +1,9 @@
 //! Shows volumes: which node has which data, and who uses it.
 
 use super::services::name_of;
+use crate::terminal::local_time;
 use crate::terminal::table::Table;
-use crate::terminal::text::{Paint, age, size};
+use crate::terminal::text::{Paint, age, short, size};
 use proto::v1;
 
 /// A table with one line for each volume.
@@ -37,6 +38,34 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             Some(left) => format!("given up, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
         };
         table.row(&[&numbered(volume), name_of(&volume.node, &status.nodes), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
+    }
+    table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
+}
+
+/// One copy of a volume.
+pub struct ListedCopy<'a> {
+    pub at_ms: u64,
+    /// The id of its snapshot, or the beginning of the id.
+    pub snapshot: &'a str,
+    pub place: &'a v1::VolumeCopies,
+}
+
+/// All copies of the volume that the cluster lists, the oldest first.
+pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
+    let mut all = Vec::new();
+    for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
+        all.extend(place.earlier.iter().map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
+        all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
+    }
+    all.sort_by_key(|copy| copy.at_ms);
+    all
+}
+
+/// A table with one line for each copy. The times have milliseconds, so that `--at` with such a time takes exactly this copy.
+pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
+    let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
+    for ListedCopy { at_ms, snapshot, place } in copies(volume) {
+        table.row(&[&local_time::written(at_ms, local_time::zone(at_ms)), &age(now_ms, at_ms), keeper_of(place, status), short(snapshot)]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
@@ -112,6 +141,11 @@ pub fn sentence(volume: &v1::Volume, status: &v1::Status) -> String {
 /// The volumes on a node.
 pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.volumes.iter().filter(move |volume| volume.node == node)
+}
+
+/// The data on a node whose place copies have taken. Only a person deletes it.
+pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
+    status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
 }
 
 #[cfg(test)]

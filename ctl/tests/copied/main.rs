@@ -4,7 +4,9 @@ mod bucket;
 #[path = "../common/mod.rs"]
 mod common;
 mod killed;
+mod lost;
 mod options;
+mod postgres;
 #[path = "../live_services/tasks.rs"]
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;
@@ -80,7 +82,10 @@ fn writing() -> Project {
 fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let project = writing();
     let at_first = written(&project).expect("it runs").1;
+    let deleted = folder_of(&project, "data").join("deleted");
+    fs::write(&deleted, "by mistake").expect("the disk works");
     project.ok(&["volume", "backup", "data"]);
+    fs::remove_file(deleted).expect("it was made");
     project.ok(&["volume", "backup", "data"]);
     let [volume] = &volumes(&project)[..] else { panic!("there is one volume") };
     let (lost, copies) = (volume["node"].as_str().expect("a node id").to_owned(), &volume["copies"][0]);
@@ -92,6 +97,14 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let lines = |name: &str| fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count();
     let (first, second) = (lines("a"), lines("b"));
     assert!(first >= at_first && first - second <= 1, "{first} and {second} lines, {at_first} before the copy");
+
+    // An earlier copy, by the time that the list shows.
+    let listed = project.ok(&["volume", "copies", "data"]);
+    let [_, earlier, _] = listed.lines().collect::<Vec<_>>()[..] else { panic!("there are two copies: {listed}") };
+    project.ok(&["volume", "restore", "data", "--as", "older", "--at", earlier.split("  ").next().expect("a time")]);
+    let older = fs::read_to_string(folder_of(&project, "older").join("a")).expect("the copy has the file").lines().count();
+    assert!((at_first..=first).contains(&older) && folder_of(&project, "older").join("deleted").exists(), "{older} lines");
+    fails(&project, &["volume", "restore", "data", "--at", "1d", "--yes"], "no copy from that time or before");
 
     // Without its program, the node stays away.
     let address = project.tasks("db")[0].address.clone();

@@ -6,6 +6,7 @@
 pub mod clock;
 pub mod forming;
 mod health;
+mod lease;
 mod next_images;
 mod notices;
 pub mod plan;

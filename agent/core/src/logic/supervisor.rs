@@ -5,13 +5,17 @@
 //! that was moved to another node still runs on this node. Without trusted orders, running tasks keep running.
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
+//!
+//! A task that needs a lease (`model::lease`) runs only while the node has one. Its restart policy does not apply to such a stop.
 
 use super::{
+    lease::HeldLease,
     next_images::NextImages,
     state::bounded,
     task::{Entry, Phase, doubled},
 };
 use crate::model::{
+    lease::{LAPSED, Lease},
     limits::{DRAIN_MS, EVENT_TEXT_BYTES_MAX},
     project::Project,
     secret::{self, NodeSecrets, TaskSecrets},
@@ -30,6 +34,7 @@ pub struct TaskSupervisor {
     secrets: NodeSecrets,
     entries: BTreeMap<TaskNumber, Entry>,
     next_images: NextImages,
+    lease: HeldLease,
     /// Events that came before the runtime had reported all tasks that it found.
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
@@ -75,6 +80,20 @@ impl TaskSupervisor {
     /// Sets whether the orders are trusted. Only then does the supervisor start tasks, and end tasks without an order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
+    }
+
+    /// The leader has granted the lease for which this node asked at `since`.
+    pub fn renew_lease(&mut self, since: u64) {
+        self.lease.renew(since);
+    }
+
+    /// When this node must ask for a lease; `None`: no task needs one.
+    pub fn lease_due(&self) -> Option<u64> {
+        self.shortest_lease(|entry| !matches!(entry.phase, Phase::Ended { .. })).map(|shortest| self.lease.renewal_at(shortest))
+    }
+
+    fn shortest_lease(&self, counts: impl Fn(&Entry) -> bool) -> Option<Lease> {
+        self.entries.values().filter(|entry| counts(entry)).filter_map(|entry| Lease::of(entry.spec())).min()
     }
 
     /// Whether this node has tasks, or orders for tasks. False until the runtime has reported the tasks on disk.
@@ -145,6 +164,10 @@ impl TaskSupervisor {
                 };
                 entry.handle_end(Some(exit), why, exit != Exit::Code(0), now);
             }
+            TaskEvent::Failed { why, .. } | TaskEvent::NotStarted { why } if why == LAPSED => {
+                self.lease.doubt();
+                entry.handle_lapse(now);
+            }
             TaskEvent::Failed { exit, why } => entry.handle_end(Some(exit), why, true, now),
             TaskEvent::NotStarted { why } => entry.handle_end(None, why, true, now),
             TaskEvent::LacksSecrets => entry.lacks_secrets = true,
@@ -197,6 +220,7 @@ impl TaskSupervisor {
         }
         self.forget_without_order(&mut calls);
         self.stop_unwanted(now, &mut calls);
+        self.stop_lapsed(now, &mut calls);
         if self.trusted {
             self.hold(now, &mut calls);
         }
@@ -209,6 +233,10 @@ impl TaskSupervisor {
         // Tasks that were moved to another node must end here before any other task starts.
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
+        }
+        // This call comes first, because the runtime starts no task without it.
+        if let Some(call) = self.shortest_lease(Entry::runs).and_then(|shortest| self.lease.tell(shortest)) {
+            calls.insert(0, call);
         }
         let login = |next: &NextImage| {
             let project = Project::of(&self.orders.get(&next.task)?.service);
@@ -250,6 +278,14 @@ impl TaskSupervisor {
                 Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held => entry.phase = Phase::Ended { failed: false },
                 // A task that is starting is stopped once the runtime has answered the start.
                 Phase::Starting | Phase::Stopping { .. } | Phase::Ended { .. } => {}
+            }
+        }
+    }
+
+    fn stop_lapsed(&mut self, now: u64, calls: &mut Vec<TaskCall>) {
+        for (number, entry) in &mut self.entries {
+            if matches!(entry.phase, Phase::Up { .. }) && self.lease.end_of(entry.spec()).is_some_and(|end| end <= now) {
+                entry.stop(*number, Some(LAPSED.into()), calls);
             }
         }
     }
@@ -317,6 +353,7 @@ impl TaskSupervisor {
             match entry.phase {
                 Phase::Waiting { .. } if !order.wanted => entry.phase = Phase::Ended { failed: false },
                 Phase::Waiting { .. } if order.hold.is_some() => entry.phase = Phase::Held,
+                Phase::Waiting { has_image: true, .. } if !self.lease.lets_start(&order.spec, now) => {}
                 Phase::Waiting { until, has_image } if until <= now => match &order.spec.container {
                     Some(container) if !has_image => {
                         entry.phase = Phase::Fetching { percent: 0 };
@@ -354,11 +391,15 @@ impl TaskSupervisor {
     pub fn deadline(&self) -> Option<u64> {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
         let due = |entry: &Entry| match entry.phase {
+            // Its image is there, so it waits only for the lease.
+            Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
             Phase::Waiting { until, .. } if may_start => Some(until),
             Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,
             _ => entry.ready_at().or_else(|| entry.unhealthy_at().filter(|_| self.trusted)),
         };
-        self.entries.values().filter_map(due).chain(self.next_images.deadline(|task| is_up(&self.entries, task))).min()
+        let up = self.entries.values().filter(|entry| matches!(entry.phase, Phase::Up { .. }));
+        let lapses = up.filter_map(|entry| self.lease.end_of(entry.spec()));
+        self.entries.values().filter_map(due).chain(lapses).chain(self.next_images.deadline(|task| is_up(&self.entries, task))).min()
     }
 }
 

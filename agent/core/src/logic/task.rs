@@ -2,6 +2,7 @@
 
 use super::{health::TaskHealth, state::bounded};
 use crate::model::{
+    lease::LAPSED,
     limits::EVENT_TEXT_BYTES_MAX,
     service::{RestartPolicy, ServiceSpec},
     task::{Exit, TaskCall, TaskNumber, TaskOrder, TaskSeen, TaskState},
@@ -150,6 +151,15 @@ impl Entry {
         self.health.handle(failure, since, now);
         if failure.is_none() && !ready {
             self.become_ready(since);
+        }
+    }
+
+    /// The task does not run because its lease is over. That is no failure of the task, so it starts again like a held one.
+    pub fn handle_lapse(&mut self, now: u64) {
+        (self.held, self.phase) = (true, Phase::Stopping { failed: false });
+        self.handle_end(None, String::new(), false, now);
+        if self.order.wanted {
+            self.error = LAPSED.into();
         }
     }
 

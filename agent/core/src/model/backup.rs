@@ -1,7 +1,10 @@
 //! What cluster.js says about the copies of a project's volumes. Without it, each volume is copied to another node every night.
 
 use super::{
-    limits::{COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN, VOLUMES_MAX},
+    limits::{
+        COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
+        RESTORE_AFTER_MS_MIN, VOLUMES_MAX,
+    },
     secret::is_secret_name,
     units::{duration, size},
 };
@@ -25,6 +28,9 @@ pub struct Backups {
     /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
+    /// How long copies are kept at least; `None`: `limits::COPIES_KEPT_MS`.
+    #[n(7)]
+    pub keep_ms: Option<u64>,
 }
 
 /// How one volume is copied.
@@ -42,10 +48,14 @@ pub struct Backup {
     /// Patterns of files that copies leave out.
     #[n(3)]
     pub skip: Vec<String>,
+    /// If the volume's node is silent for this long, the newest copy takes the volume's place. `None`: a person decides.
+    #[n(8)]
+    pub restore_after_ms: Option<u64>,
 }
 
 /// For volumes that cluster.js does not name.
-pub static NIGHTLY: Backup = Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new() };
+pub static NIGHTLY: Backup =
+    Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
 /// A folder in S3, or in a storage with the same API.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -68,6 +78,10 @@ impl Backups {
         self.volumes.get(volume).unwrap_or(&NIGHTLY)
     }
 
+    pub fn kept_ms(&self) -> u64 {
+        self.keep_ms.unwrap_or(COPIES_KEPT_MS)
+    }
+
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
     pub fn check(&self) -> Result<(), String> {
@@ -77,7 +91,13 @@ impl Backups {
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
             return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));
         }
+        if !(COPIES_KEPT_MS_MIN..=COPIES_KEPT_MS_MAX).contains(&self.kept_ms()) {
+            return Err(format!("`keep` must be from \"{}d\" to \"{}d\"", COPIES_KEPT_MS_MIN / DAY_MS, COPIES_KEPT_MS_MAX / DAY_MS));
+        }
         for backup in self.volumes.values() {
+            if backup.restore_after_ms.is_some_and(|after| after < RESTORE_AFTER_MS_MIN) {
+                return Err(format!("`on_loss.restore` must be at least {}", duration(RESTORE_AFTER_MS_MIN)));
+            }
             if backup.every_ms.is_some_and(|every| every < COPY_EVERY_MS_MIN) {
                 return Err(format!("`backup.every` must be at least {}", duration(COPY_EVERY_MS_MIN)));
             }
@@ -120,6 +140,9 @@ impl fmt::Display for Backup {
             COPY_PAUSE_MS => {}
             0 => f.write_str(", no pause")?,
             pause => write!(f, ", a pause of at most {}", duration(pause))?,
+        }
+        if let Some(after) = self.restore_after_ms {
+            write!(f, ", restored if its node is lost for {}", duration(after))?;
         }
         if !self.before.is_empty() {
             write!(f, ", after `{}`", self.before.join(" "))?;

@@ -74,6 +74,9 @@ pub struct ContainerSpec {
     /// secrets.
     #[n(17)]
     pub files: BTreeMap<String, Content>,
+    /// The shortest `on_loss.restore` of its volumes; see [`super::lease`]. It is part of the spec, so the state knows it for each task.
+    #[n(22)]
+    pub lease_ms: Option<u64>,
 }
 
 /// A value in cluster.js: a text, or `secret("name")`.
@@ -117,6 +120,7 @@ impl ContainerSpec {
             pids_max: None,
             files_max: None,
             files: BTreeMap::new(),
+            lease_ms: None,
         }
     }
 
@@ -142,6 +146,7 @@ impl ContainerSpec {
             pids_max,
             files_max,
             files,
+            lease_ms,
         } = self;
         let flag = |name: &str, on: &bool| option(name, on.then(|| "true".into()));
         let mut options = vec![
@@ -161,6 +166,7 @@ impl ContainerSpec {
             option("devices", devices.clone()),
             option("pids", pids_max.map(|max| max.to_string())),
             option("limits.nofile", files_max.map(|max| max.to_string())),
+            option("on_loss", lease_ms.map(units::duration)),
         ];
         options.extend(hosts.iter().map(|(name, address)| option(&format!("hosts.{name}"), [address.clone()])));
         options.extend(files.iter().map(|(path, content)| option(&format!("files.{path}"), [content.to_string()])));

@@ -52,6 +52,33 @@ pub struct Repository {
     /// The repository is not needed any more, and its node deletes it.
     #[n(6)]
     pub is_over: bool,
+    /// Copies before the newest one, the oldest first. If there are too many, some are missing here.
+    #[n(18)]
+    #[cbor(default)]
+    pub earlier: Vec<EarlierCopy>,
+}
+
+/// A copy in few bytes, because the state lists many of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct EarlierCopy {
+    /// See [`CopyRecord::at_ms`].
+    #[n(0)]
+    pub at_ms: u64,
+    /// The first 16 hexadecimal digits of the snapshot's id.
+    #[n(1)]
+    id: u64,
+}
+
+impl EarlierCopy {
+    /// `None`: the id of its snapshot is not hexadecimal.
+    pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
+        Some(EarlierCopy { at_ms: copy.at_ms, id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()? })
+    }
+
+    /// The beginning of the snapshot's id.
+    pub fn snapshot(&self) -> String {
+        format!("{:016x}", self.id)
+    }
 }
 
 /// Who has the files of a repository.
@@ -80,6 +107,7 @@ impl Repository {
             proved_ms: None,
             made_ms,
             is_over: false,
+            earlier: Vec::new(),
         }
     }
 
@@ -95,6 +123,13 @@ impl Repository {
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let Keeper::Bucket(bucket) = &self.keeper else { return None };
         Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
+    }
+
+    /// The snapshot of the copy with this time, or of the newest copy. Its id may be shortened.
+    pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
+        let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
+        let earlier = || self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
+        newest.map(|copy| copy.snapshot.clone()).or_else(earlier)
     }
 
     /// The time of the newest copy.
@@ -210,6 +245,14 @@ pub struct CopySource {
     /// The number of the volume whose place the new one takes. 0: none.
     #[n(2)]
     pub replaces: u64,
+    /// If `on_loss` has begun the restore: the numbers of all its new volumes, which get their names together. Empty: a person has.
+    #[n(7)]
+    #[cbor(default)]
+    pub together: Vec<u64>,
+    /// The volume has all data, and waits for the others in `together`.
+    #[n(8)]
+    #[cbor(default)]
+    pub is_filled: bool,
 }
 
 /// Work on a volume and its repository, which may be on two nodes.

@@ -255,8 +255,16 @@ pub const VOLUMES_MAX: usize = 256;
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// Nodes that keep copies of the same volume. If a new copy goes to one more, the oldest copies are deleted.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
-/// Copies go into the same repository for this long, and then into a new one. This is how the space of old copies becomes free.
-pub const REPOSITORY_MS_MAX: u64 = 60 * 24 * 3_600_000;
+/// Copies go into the same repository for this long, and then into a new one. This is how the space of old copies becomes free. `keep` in
+/// cluster.js sets another time, within the next two limits.
+pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
+pub const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
+pub const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
+/// How many copies before the newest one the state lists: for one repository, and for all together. Each takes 20 bytes.
+pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
+pub const EARLIER_COPIES_MAX: usize = 4096;
+/// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
+pub const RESTORE_AFTER_MS_MIN: u64 = 20_000;
 /// How long the copying process may pause the services of a volume. A copy that needs longer fails.
 pub const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.

@@ -23,6 +23,7 @@ pub mod ingress;
 pub mod instance;
 pub mod io;
 pub mod joiner;
+pub mod lease;
 pub mod limits;
 pub mod link;
 pub mod local_files;

@@ -108,18 +108,22 @@ impl Declaration {
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// The same declaration with full names, as the state of `project` contains them.
+    /// The same declaration with full names, as the state of `project` contains them. Services get the leases that their volumes need.
     pub fn with_full_names(self, project: &Project) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
+            if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
+                container.lease_ms = container.mounts.iter().filter_map(|mount| backups.of(mount.source.volume()?).restore_after_ms).min();
+            }
             project.use_full_names(&mut spec);
             (project.full_name(&name), spec)
         });
+        let services = services.collect();
         let mut backups = self.backups;
         if let Some(backups) = &mut backups {
             backups.volumes =
                 core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.full_name(&name), how)).collect();
         }
-        Declaration { services: services.collect(), backups, ..self }
+        Declaration { services, backups, ..self }
     }
 }
 

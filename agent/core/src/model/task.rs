@@ -286,6 +286,9 @@ pub struct Orders {
     #[n(6)]
     #[cbor(default)]
     pub ingress: Box<IngressTable>,
+    /// The node has a lease (`model::lease`) since it sent the report with this `wall_ms`. Never stored.
+    #[n(11)]
+    pub lease: Option<u64>,
 }
 
 /// What the runtime driver reports about a process.
@@ -367,7 +370,7 @@ pub enum TaskEvent {
     Listening(#[n(0)] Vec<u16>),
 }
 
-/// Calls for the runtime driver. At least one `TaskEvent` follows each call, except `Pause`, `Forget` and `Secrets`.
+/// Calls for the runtime driver. At least one `TaskEvent` follows each call, except `Pause`, `Forget`, `Secrets` and `Lease`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
     /// Start the task (its earlier process has ended). `Up` or `NotStarted` follows, later `Ended` or `Failed`.
@@ -443,17 +446,13 @@ pub enum TaskCall {
         #[n(1)]
         secrets: TaskSecrets,
     },
-}
-
-impl TaskCall {
-    pub fn number(&self) -> TaskNumber {
-        match self {
-            TaskCall::FetchNext { next, .. } => next.task,
-            TaskCall::Start { order, .. } => order.number,
-            TaskCall::Stop { number, .. } | TaskCall::Pause { number, .. } => *number,
-            TaskCall::Forget { number } | TaskCall::Fetch { number, .. } | TaskCall::Secrets { number, .. } => *number,
-        }
-    }
+    /// The leases of all tasks (`model::lease`) count from this moment. The runtime kills a task whose lease is over, and starts none.
+    #[n(11)]
+    Lease {
+        /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the runner.
+        #[n(0)]
+        since_ms: u64,
+    },
 }
 
 #[cfg(test)]

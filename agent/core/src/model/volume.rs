@@ -159,7 +159,7 @@ pub enum VolumeChange {
         #[n(1)]
         copy: CopyRecord,
     },
-    /// Prepares a new volume at this node, which gets the data of the newest copy in this repository.
+    /// Prepares a new volume at this node, which gets the data of a copy in this repository.
     #[n(7)]
     FromCopy {
         /// Its full name. If the copied volume has this name, the new one takes its place.
@@ -172,6 +172,9 @@ pub enum VolumeChange {
         /// A random number, by which its sender finds the volume.
         #[n(3)]
         import: u64,
+        /// The time of the copy; `None`: the newest one.
+        #[n(8)]
+        at_ms: Option<u64>,
     },
     /// The new volume with this number has the data of its copy.
     #[n(8)]
@@ -232,6 +235,19 @@ pub enum VolumeChange {
         #[n(1)]
         rule: String,
     },
+    /// Carries out `on_loss`: prepares new volumes for this one, and for all volumes that services use together with it.
+    #[n(18)]
+    Lost {
+        /// Its full name.
+        #[n(0)]
+        name: String,
+        /// The node that gets the new volumes.
+        #[n(1)]
+        node: NodeId,
+        /// For how long the leader has not heard the node of the volume.
+        #[n(2)]
+        silent_ms: u64,
+    },
 }
 
 impl VolumeChange {
@@ -242,6 +258,7 @@ impl VolumeChange {
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
             // The leader asks for these when a node has done its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
+            Lost { .. } => Topic::Leader,
         }
     }
 }

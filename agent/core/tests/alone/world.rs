@@ -220,7 +220,7 @@ impl World {
                 assert!(self.running.remove(&number).is_some(), "stopped a task that does not run");
                 (number, TaskEvent::Ended(Exit::Signal(15)))
             }
-            TaskCall::Pause { .. } | TaskCall::Secrets { .. } => return,
+            TaskCall::Pause { .. } | TaskCall::Secrets { .. } | TaskCall::Lease { .. } => return,
             TaskCall::Fetch { number, image, login, .. } => {
                 self.logins.push((image.name, login));
                 (number, TaskEvent::Fetched)

@@ -1,11 +1,15 @@
 //! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So this file does
 //! not compile until it contains each new command, field and value.
 
+#[path = "certificates.rs"]
+mod certificates;
+
+use certificates::certificate_changes;
 use disco_core::model::{
     admin::{Issuer, PublicKey},
     authority::{CertificateStatus, Stage},
     backup::{Backup, Backups, Bucket},
-    certificate::{AcmeAccount, CertificateAuthority, CertificateChange},
+    certificate::{CertificateAuthority, CertificateChange},
     change::LinkTarget,
     command::{Command, Joiner, ProjectChange, Proposal},
     container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource, Packed},
@@ -213,35 +217,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
     })
 }
 
-fn certificate_changes() -> [(&'static str, CertificateChange); 8] {
-    use CertificateChange::*;
-    let (name, url) = ("example.org".to_owned(), "https://ca.example/order/1".to_owned());
-    let changes = [
-        Account(AcmeAccount { thumbprint: "t".into(), key: vec![1] }),
-        Ordered { name: name.clone(), authority: "https://ca.example/dir".into(), url: url.clone(), key: vec![2] },
-        Finalize { name: name.clone(), url: url.clone() },
-        Issued { name: name.clone(), url, chain: "PEM".into(), from_ms: 2_000, until_ms: 3_000 },
-        Failed { name: name.clone(), why: "no address".into(), wait_ms: Some(60_000) },
-        Forget(name.clone()),
-        Brought { name: name.clone(), source: "secret 1".into(), chain: "PEM".into(), key: vec![3], from_ms: 2_000, until_ms: 3_000 },
-        Unusable { name, source: "secret 1".into(), why: "no key".into(), again_ms: 0 },
-    ];
-    changes.map(|change| {
-        let name = match change {
-            Account(_) => "CertificateChange::Account",
-            Ordered { .. } => "CertificateChange::Ordered",
-            Finalize { .. } => "CertificateChange::Finalize",
-            Issued { .. } => "CertificateChange::Issued",
-            Failed { .. } => "CertificateChange::Failed",
-            Forget(_) => "CertificateChange::Forget",
-            Brought { .. } => "CertificateChange::Brought",
-            Unusable { .. } => "CertificateChange::Unusable",
-        };
-        (name, change)
-    })
-}
-
-fn volume_changes() -> [(&'static str, VolumeChange); 14] {
+fn volume_changes() -> [(&'static str, VolumeChange); 15] {
     use VolumeChange::*;
     let changes = [
         Remove { name: "data".into(), used: true },
@@ -251,13 +227,14 @@ fn volume_changes() -> [(&'static str, VolumeChange); 14] {
         Forget(1),
         Copy { name: "data".into(), node: Some(NodeId(1)), is_planned: true },
         Copied { repository: 2, copy: CopyRecord { snapshot: "ab".into(), at_ms: 7, bytes: 9, is_proved: true } },
-        FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7 },
+        FromCopy { name: "data".into(), node: NodeId(1), repository: 2, import: 7, at_ms: Some(7) },
         Filled(1),
         CopyFailed { repository: 2, volume: Some(1), why: "the disk is full".into(), is_full: true },
         Move { name: "data".into(), node: NodeId(1) },
         Moved { repository: 2, step: MoveStep::Early, snapshot: "ab".into() },
         MoveFailed { repository: 2, why: "the disk is full".into(), is_final: true },
         Zone { node: NodeId(1), rule: "JST-9".into() },
+        Lost { name: "data".into(), node: NodeId(1), silent_ms: 60_000 },
     ];
     changes.map(|change| {
         let name = match change {
@@ -275,6 +252,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 14] {
             Moved { .. } => "VolumeChange::Moved",
             MoveFailed { .. } => "VolumeChange::MoveFailed",
             Zone { .. } => "VolumeChange::Zone",
+            Lost { .. } => "VolumeChange::Lost",
         };
         (name, change)
     })
@@ -427,6 +405,7 @@ fn container() -> ContainerSpec {
         hosts: texts("registry"),
         pids_max: Some(100),
         files_max: Some(1024),
+        lease_ms: Some(60_000),
         files: BTreeMap::from([("/a".into(), Content::Text("a".into())), ("/b".into(), Content::Secret("db".into()))]),
     }
 }
@@ -458,9 +437,16 @@ fn declare(spec: ServiceSpec, settings: SettingsChange) -> Command {
 }
 
 fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
-    let backup = Backup { every_ms: Some(3_600_000), before: vec!["sync".into()], pause_ms: 5, skip: vec!["tmp".into()] };
+    let backup = Backup {
+        every_ms: Some(3_600_000),
+        before: vec!["sync".into()],
+        pause_ms: 5,
+        skip: vec!["tmp".into()],
+        restore_after_ms: Some(60_000),
+    };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
-    let backups = Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20) }));
+    let backups =
+        Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20), keep_ms: Some(1 << 30) }));
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration { services, keys: texts("colour"), settings, backups };
     Command::Declare { version: 7, declaration: Box::new(declaration) }

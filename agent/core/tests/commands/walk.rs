@@ -299,11 +299,14 @@ impl Walker {
                 match change {
                     VolumeChange::Copy { name, node, .. } => (*name, *node) = (self.pick(names, "none".into()), node.filter(|_| one_in(3))),
                     VolumeChange::Copied { repository, .. } => *repository = self.pick(repositories, 99),
-                    VolumeChange::FromCopy { name, node, repository, .. } => {
+                    VolumeChange::FromCopy { name, node, repository, at_ms, .. } => {
+                        *at_ms = at_ms.filter(|_| one_in(3));
                         (*name, *node) = (self.pick(names, "none".into()), self.node());
                         *repository = self.pick(repositories, 99);
                     }
-                    VolumeChange::Move { name, node } => (*name, *node) = (self.pick(names, "none".into()), self.node()),
+                    VolumeChange::Move { name, node } | VolumeChange::Lost { name, node, .. } => {
+                        (*name, *node) = (self.pick(names, "none".into()), self.node())
+                    }
                     VolumeChange::Moved { repository, step, .. } => {
                         let next = self.state.moving().and_then(|moving| Some((moving.next_part()?.repository, moving.step)));
                         (*repository, *step) = next.unwrap_or((99, *step));

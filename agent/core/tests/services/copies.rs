@@ -26,7 +26,7 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 
 fn copy(at_ms: u64) -> CopyRecord {
-    CopyRecord { snapshot: "ab".into(), at_ms, bytes: 5, is_proved: true }
+    CopyRecord { snapshot: format!("{at_ms:016x}{:048}", 0), at_ms, bytes: 5, is_proved: true }
 }
 
 fn copied() -> Vec<Command> {
@@ -226,6 +226,37 @@ fn a_bucket_gets_a_new_repository_now_and_then_and_old_ones_are_deleted_whole() 
 }
 
 #[test]
+fn copies_are_kept_for_the_declared_time_and_at_most_twice_as_long() {
+    let mut cluster = declared(Backups { keep_ms: Some(3 * DAY_MS), ..Backups::default() }, "copies of volumes");
+    for day in 0..20 {
+        cluster.advance(DAY_MS);
+        cluster.plan();
+        complete(&mut cluster);
+        let times =
+            cluster.state.repositories_of(1).flat_map(|(_, copies)| copies.earlier.iter().map(|copy| copy.at_ms).chain(copies.at_ms()));
+        let days = (cluster.state.stamp_ms - times.min().expect("there is a copy")) / DAY_MS;
+        assert!((day.min(3)..6).contains(&days), "on day {day}, the oldest copy is {days} days old");
+    }
+}
+
+#[test]
+fn an_earlier_copy_can_be_restored_and_the_list_of_them_is_bounded() {
+    let mut cluster = every(Some(HOUR_MS));
+    hours_of_copies(&mut cluster, 10);
+    let earlier = cluster.state.repository(2).expect("the volume has copies").earlier.clone();
+    let gaps: Vec<u64> = earlier.windows(2).map(|pair| (pair[1].at_ms - pair[0].at_ms) / HOUR_MS).collect();
+    assert!(
+        gaps.len() == 63 && gaps.iter().sum::<u64>() > 230 && gaps.ends_with(&[1; 12]) && gaps.iter().all(|gap| *gap <= 24),
+        "{gaps:?}"
+    );
+    let from = |at_ms| Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 2, import: 7, at_ms: Some(at_ms) });
+    assert!(matches!(cluster.apply(from(earlier[5].at_ms + 1)), Outcome::Refused { code: "not_found", .. }));
+    assert_eq!(cluster.apply(from(earlier[5].at_ms)), Outcome::Done);
+    let source = cluster.state.given_up_volumes().find_map(|new| new.copy.clone()).expect("a volume is arriving");
+    assert_eq!(source.snapshot, format!("{:016x}", earlier[5].at_ms));
+}
+
+#[test]
 fn if_the_node_that_gets_the_copy_is_lost_another_one_gets_it() {
     let mut cluster = with_db();
     cluster.advance(DAY_MS);
@@ -253,7 +284,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     let mut cluster = with_db();
     let change = |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
     change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
-    let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7 };
+    let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7, at_ms: None };
     assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "there is no copy yet");
     change(&mut cluster, Copied { repository: 2, copy: copy(5) });
     cluster.mark_lost(1);

@@ -5,6 +5,7 @@ mod cluster;
 mod copies;
 mod images;
 mod links;
+mod losses;
 mod moves;
 mod placement;
 mod public;

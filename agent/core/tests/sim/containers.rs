@@ -5,6 +5,7 @@
 
 use crate::{
     counts::Count,
+    leases::Restores,
     mutants::Mutant,
     tasks::TaskStep,
     world::{Event, World},
@@ -54,6 +55,7 @@ pub struct Volumes {
     given_up: BTreeSet<u64>,
     /// The volumes that people want to replace with copies.
     replaced_by_copies: BTreeSet<u64>,
+    pub restores: Restores,
     /// How often a process has begun to use each volume. This number stands for the volume's data.
     writers: BTreeMap<u64, u64>,
     /// The data that moves have given to new volumes. See `World::data_of`.
@@ -76,16 +78,18 @@ impl Volumes {
     pub fn begins(&mut self, state: &State) {
         (self.begin, self.kept) = (state.volumes.as_ref().map_or(0, |volumes| volumes.last), numbers(state));
         self.users.clear();
+        self.restores = Restores::default();
     }
 
     /// Checks an entry by the states before and after it. `asked`: a person or a script requested it.
     pub fn changed(&mut self, before: &BTreeSet<u64>, after: &State, command: &Command, asked: bool) {
         let left = numbers(after);
+        self.restores.changed(after, command, &left);
         for number in before.difference(&left) {
             // A volume that comes back takes the place of the present one.
             let may = match command {
                 Command::Volume(VolumeChange::Remove { .. } | VolumeChange::Restore { replace: true, .. }) => asked,
-                Command::Volume(VolumeChange::Filled(_)) => self.replaced_by_copies.contains(number),
+                Command::Volume(VolumeChange::Filled(_)) => self.replaced_by_copies.contains(number) || self.restores.has_replaced(*number),
                 Command::Volume(VolumeChange::Moved { .. }) => {
                     let old = after.given_up_volumes().find(|old| old.record.number == *number);
                     let arrived = old.and_then(|old| self.arrived.get(&after.volume(&old.name)?.number));
@@ -95,7 +99,13 @@ impl Volumes {
                 _ => false,
             };
             assert!(may, "violation: volume {number} is given up by {command:?}");
-            self.given_up.insert(*number);
+            // The data may be newer than its copy, so its machine must stay until a person deletes it.
+            if !matches!(command, Command::Volume(VolumeChange::Filled(_))) {
+                self.given_up.insert(*number);
+            }
+        }
+        if let (true, Command::Volume(VolumeChange::Delete { number, .. })) = (asked, command) {
+            self.given_up.extend((!left.contains(number)).then_some(*number));
         }
         for number in left.difference(before) {
             self.given_up.remove(number);
@@ -320,6 +330,7 @@ impl World {
         let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
         // Services wait for a move, so it must end when the faults have ended.
         let luck = if self.workload.patient && order.step.is_some() { 9 } else { self.rng.below(10) };
+        let is_ending = self.options.on_loss && self.workload.patient;
         let outcome = match (luck, &order.fill_from) {
             (0, _) => CopyOutcome::Busy,
             (1 | 2, _) => CopyOutcome::Failed("the disk is full".into()),
@@ -341,7 +352,7 @@ impl World {
             CopyOutcome::Filled => Count::VolumesFromCopies,
             CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy => Count::CopiesFailed,
         });
-        if matches!(outcome, CopyOutcome::Copied(_)) && order.step.is_none() && self.rng.chance(500) {
+        if matches!(outcome, CopyOutcome::Copied(_)) && order.step.is_none() && !is_ending && self.rng.chance(500) {
             self.go_on_with_copy(order.repository, order.volume);
         }
         let input = Input::VolumeCopied { repository: order.repository, volume: order.volume, step: order.step, outcome };
@@ -350,13 +361,7 @@ impl World {
 
     /// What a copy of the volume has now. If a process uses the volume, the copy lacks its later writes.
     fn data_of(&self, volume: u64) -> String {
-        let runtimes = self.machines.iter().map(|machine| &machine.runtime);
-        let mut running = runtimes.flat_map(|runtime| runtime.running.keys().filter_map(|number| runtime.records.get(number)));
-        if running.any(|order| order.volumes.contains(&volume)) {
-            "f".repeat(64)
-        } else {
-            self.checkers.machines.volumes.data_at_rest(volume)
-        }
+        if self.writers_of(volume).is_empty() { self.checkers.machines.volumes.data_at_rest(volume) } else { "f".repeat(64) }
     }
 
     /// A person wants to continue with a new copy of a volume, and tries again if the cluster does not know yet that the copy is complete.
@@ -365,7 +370,7 @@ impl World {
         let name = state.volume_by_number(volume).map(|(name, _)| name.to_owned());
         let nodes: Vec<NodeId> = state.nodes.keys().copied().collect();
         if let (Some(name), Some(node)) = (name, self.rng.pick(&nodes).copied()) {
-            let change = VolumeChange::FromCopy { name, node, repository, import: repository };
+            let change = VolumeChange::FromCopy { name, node, repository, import: repository, at_ms: None };
             self.workload.admin.todo.extend(vec![Op::Command(Command::Volume(change)); 4]);
         }
     }
@@ -396,7 +401,7 @@ impl World {
             return match (self.rng.pick(&copies).cloned(), self.rng.pick(&nodes).copied(), self.rng.pick(&kept).cloned()) {
                 // Few histories have copies, so those that have some use them often.
                 (Some((repository, name)), Some(node), _) if self.rng.chance(800) => {
-                    vec![VolumeChange::FromCopy { name, node, repository, import: repository }]
+                    vec![VolumeChange::FromCopy { name, node, repository, import: repository, at_ms: None }]
                 }
                 (_, _, Some((name, _))) => vec![VolumeChange::Copy { name, node: None, is_planned: false }],
                 _ => Vec::new(),
@@ -443,7 +448,9 @@ impl World {
             todo.extend(
                 state.volumes_on(node).map(|name| Op::Command(Command::Volume(VolumeChange::Remove { name: name.into(), used: true }))),
             );
-            if machine.instance.is_none() && state.volumes_on(node).next().is_some() {
+            let aside = || state.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
+            todo.extend(aside().map(|old| Op::Command(Command::Volume(VolumeChange::Delete { number: old.record.number, early: true }))));
+            if machine.instance.is_none() && state.volumes_on(node).count() + aside().count() > 0 {
                 todo.push(Op::NodeRemove(node.to_string()));
             }
         }

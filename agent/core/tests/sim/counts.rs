@@ -143,6 +143,8 @@ counts! {
     VolumesDeleted "volumes whose data was deleted",
     VolumesCopied "volumes copied",
     VolumesFromCopies "volumes filled from copies",
+    RestoredByItself "services that went on with a copy because of `on_loss`",
+    TasksKilledWithoutLease "tasks that the runner killed because their lease was over",
     VolumesMoved "volumes unpacked by moves",
     CopiesFailed "copies of volumes that failed",
     KeptForVolumes "requests refused because of volumes",

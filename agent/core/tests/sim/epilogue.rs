@@ -6,7 +6,7 @@
 use crate::{
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
-    loss, promotion, reach, returns, schedules,
+    leases, loss, promotion, reach, returns, schedules,
     services::Placement,
     world::{Event, World},
 };
@@ -34,6 +34,7 @@ enum Ending {
     MajorityLost,
     Scheduled,
     Hidden,
+    VolumeLost,
     OldDisks,
     DoubledDisk,
     Nothing,
@@ -59,6 +60,9 @@ impl Ending {
         if world.options.ending_is_doubled {
             return Ending::DoubledDisk;
         }
+        if world.options.on_loss {
+            return Ending::VolumeLost;
+        }
         match world.rng.below(8) {
             0 if calm => Ending::AgentAway,
             1 if calm => Ending::NodeComes,
@@ -82,6 +86,7 @@ pub fn play_in(world: &mut World) {
         Ending::MajorityLost => loss::play_in(world),
         Ending::Scheduled => schedules::play_in(world),
         Ending::Hidden => reach::play_in(world),
+        Ending::VolumeLost => leases::play_in(world),
         Ending::OldDisks => returns::disks_go_back(world),
         Ending::DoubledDisk => returns::a_disk_is_doubled(world),
         Ending::Nothing => {}

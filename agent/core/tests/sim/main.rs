@@ -22,6 +22,7 @@ mod gauntlet;
 mod guests;
 mod health;
 mod history;
+mod leases;
 mod linear;
 mod links;
 mod logs;

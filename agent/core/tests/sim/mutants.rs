@@ -116,6 +116,8 @@ mutants! {
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
     // A copy takes the place of a volume, and the tasks that write to the old one keep running.
     CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
+    // Only the daemon ends tasks whose lease is over, so they run on if it hangs or has started again.
+    LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
     // A move unpacks the copy that it made while the services ran.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.

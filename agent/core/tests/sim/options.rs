@@ -112,6 +112,8 @@ pub struct Options {
     pub containers: bool,
     pub registry_every_ms: u64,
     pub registry_ms: (u64, u64),
+    /// Whether volumes have `on_loss`. Then the history ends with a fault of a node that has such a volume.
+    pub on_loss: bool,
     /// Whether some services have health checks. `waits`: one of them starts after the other.
     pub health: bool,
     pub waits: bool,
@@ -155,6 +157,7 @@ impl Options {
             mutant.mix(&mut options);
         } else {
             options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
+            options.on_loss = Rng::new(origin.seed.rotate_left(53) ^ !origin.seed).chance(200);
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
@@ -162,6 +165,7 @@ impl Options {
         options.ending_is_schedule &= options.services && !options.older_build;
         // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
         options.containers &= !options.older_build;
+        options.on_loss &= options.containers;
         options.health &= !options.older_build;
         // The same is true for public names. Clocks that are wrong by months would let certificates expire at any time.
         options.public &= options.services && !options.older_build && options.leap == 0;
@@ -250,6 +254,7 @@ impl Options {
             containers: false,
             registry_every_ms: 0,
             registry_ms: (0, 0),
+            on_loss: false,
             health: false,
             waits: false,
             public: false,

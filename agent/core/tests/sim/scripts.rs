@@ -152,6 +152,9 @@ impl World {
                     if self.options.public && project.is_first() {
                         crate::authority::declare(&mut declared);
                     }
+                    if self.options.on_loss {
+                        crate::leases::declare(&mut declared);
+                    }
                     if self.options.links {
                         crate::service_links::declare(&mut declared);
                     }

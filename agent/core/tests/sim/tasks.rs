@@ -7,6 +7,7 @@ use crate::{
     containers::Stock,
     counts::Count,
     health::Patient,
+    leases::RunnersLease,
     mutants::Mutant,
     world::{Event, World},
 };
@@ -55,7 +56,8 @@ pub struct Runtime {
     /// The table that the process for links follows. This process outlives the daemon.
     pub links: LinkTable,
     /// Why the daemon ends these tasks, if they have failed.
-    failures: BTreeMap<TaskNumber, String>,
+    pub failures: BTreeMap<TaskNumber, String>,
+    pub lease: RunnersLease,
 }
 
 impl Runtime {
@@ -74,6 +76,8 @@ pub enum TaskStep {
     Ends(TaskNumber, u32, Exit),
     /// The process fails at random, unless all faults have ended by then.
     Fails(TaskNumber, u32, Exit),
+    /// The lease of the process with this pid may be over.
+    Lapses(TaskNumber, u32),
     /// The process with this pid is checked.
     Checks(TaskNumber, u32),
     /// The fetch of the image with this name has ended. It began in this life of the daemon. With a version, the image is for the service's
@@ -141,6 +145,8 @@ impl World {
                 let is_out = self.machines[host].given_up && !is_known;
                 assert!(!is_out, "violation: n{host} starts task {}, although a person gave up its machine", number.0);
                 self.check_image(host, &order);
+                let has_lease = self.lease_end(host, &order).is_none_or(|end| end > self.now);
+                assert!(has_lease, "violation: n{host} starts task {} without a lease", number.0);
                 assert!(order.hold.is_none(), "violation: n{host} starts task {} while too few nodes are alive", number.0);
                 let moved = self.replica(host).and_then(|r| r.state().tasks.get(&number)).is_some_and(|t| !t.wanted);
                 if self.consensus(host).is_some_and(|c| c.is_leader()) {
@@ -210,6 +216,7 @@ impl World {
                 self.fetch(host, life, number, image, None);
             }
             TaskCall::FetchNext { next, .. } => self.fetch(host, life, next.task, next.image, Some(next.version)),
+            TaskCall::Lease { since_ms } => self.lease_renewed(host, since_ms),
             // The simulated checks need no secrets.
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
@@ -237,6 +244,7 @@ impl World {
                     return self.input(host, Input::Task { number: order.number, event });
                 }
                 self.counts.add(Count::TasksStarted);
+                self.check_one_writer(&order);
                 self.open_volumes(host, &order);
                 let runtime = &mut self.machines[host].runtime;
                 runtime.pids += 1;
@@ -255,6 +263,7 @@ impl World {
                     let step = if broken { TaskStep::Ends(order.number, pid, exit) } else { TaskStep::Fails(order.number, pid, exit) };
                     self.later(if broken { (1, 700) } else { (100, 20_000) }, Event::Task { host, step });
                 }
+                self.enforce_lease(host, order.number, pid);
                 let limits = self.begins_to_check(host, order.number, pid, &order.spec);
                 (order.number, TaskEvent::Up { pid, ports: BTreeMap::new(), ready: false, limits })
             }
@@ -262,6 +271,7 @@ impl World {
                 Some(event) => (number, event),
                 None => return,
             },
+            TaskStep::Lapses(number, pid) => return self.enforce_lease(host, number, pid),
             TaskStep::Checks(number, pid) => return self.check_health(host, number, pid),
             TaskStep::Fails(..) if self.workload.patient => return,
             TaskStep::Ends(number, pid, exit) | TaskStep::Fails(number, pid, exit) => {

@@ -12,6 +12,7 @@ use crate::{
             copying::{PAUSE, RESUME, YES, enter_group},
             layers,
             volume_data::{COPY_LOCK, beside, look},
+            wire::VolumeData,
         },
         syscall,
     },
@@ -121,17 +122,19 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
         return Ok(());
     }
-    let (room, data) = (files.room().map_err(cannot)?, look(path));
-    let gib = |bytes: u64| bytes.div_ceil(1 << 30);
+    let Some((why, is_full)) = size_refusal(&order.name, &look(path), files.room().map_err(cannot)?, order.is_first) else { return Ok(()) };
+    files.is_full |= is_full;
+    Err(why)
+}
+
+/// Why a repository must not begin, and whether the reason is that its keeper has only `room` bytes.
+fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
+    let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
     if data.bytes > room / 2 {
-        files.is_full = true;
-        let (has, room) = (gib(data.bytes), gib(room));
-        return Err(format!("it has {has} GiB, more than half of the {room} GiB that the other node has free"));
+        return Some((format!("it has {has} GiB, more than half of the {free} GiB that the other node has free"), true));
     }
-    if order.is_first && (data.bytes > UNASKED_BYTES_MAX || data.is_partial) {
-        return Err(format!("its first copy transfers {} GiB or more: `disco volume backup {}` begins it", gib(data.bytes), order.name));
-    }
-    Ok(())
+    let waits = is_first && (data.bytes > UNASKED_BYTES_MAX || data.is_partial);
+    waits.then(|| (format!("its first copy transfers {has} GiB or more: `disco volume backup {name}` begins it"), false))
 }
 
 /// Fills a new volume. It gets its name when all files are on the disk.
@@ -141,7 +144,8 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
     // An earlier process may have ended early.
     layers::delete(&new).and_then(|()| fs::create_dir(&new)).map_err(cannot)?;
     let filled = new.join(FOLDER);
-    let restored = disco_copies::restore(files, secret, snapshot, FOLDER, &filled).map_err(|error| error_text(&error))?;
+    let snapshot = whole_id(files, snapshot)?;
+    let restored = disco_copies::restore(files, secret, &snapshot, FOLDER, &filled).map_err(|error| error_text(&error))?;
     if is_move && restored.without_owner > 0 {
         return Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner));
     }
@@ -153,6 +157,13 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
         layers::delete(&new)
     };
     sync().map_err(cannot)
+}
+
+/// The cluster keeps only the beginning of the ids of earlier snapshots.
+fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
+    let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
+    let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
+    id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}"))
 }
 
 fn error_text(error: &dyn std::error::Error) -> String {
@@ -265,5 +276,20 @@ impl Place for Files {
     fn delete(&mut self, name: &str) -> io::Result<()> {
         self.ask(FileAsk::Delete(name.into()))?;
         self.next().map(drop)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_new_repository_needs_twice_its_size_and_a_large_first_copy_needs_a_person() {
+        let refusal = |gib: u64, room_gib: u64, is_first| {
+            size_refusal("data", &VolumeData { bytes: gib << 30, ..VolumeData::default() }, room_gib << 30, is_first)
+        };
+        assert_eq!([refusal(10, 20, true), refusal(11, 22, false)], [None, None]);
+        assert!(refusal(10, 19, false).is_some_and(|(why, is_full)| is_full && why.contains("more than half of the 19 GiB")));
+        assert!(refusal(11, 22, true).is_some_and(|(why, is_full)| !is_full && why.contains("`disco volume backup data` begins it")));
     }
 }

@@ -89,6 +89,15 @@ pub enum Message {
     },
 }
 
+/// Why the supervisor has stopped its work.
+pub enum Stopped {
+    /// The runner is not needed any more.
+    Idle,
+    /// Another program must take over. No task is being started, and no program runs in the environment of a task. If the other program
+    /// cannot run, the supervisor can continue.
+    Renew(Wish),
+}
+
 /// Waits for the next message. If none arrives for a moment, returns unused memory to the kernel.
 pub async fn next(messages: &Receiver<Message>) -> Option<Message> {
     let idle = async {

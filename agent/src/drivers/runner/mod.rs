@@ -16,6 +16,7 @@ pub mod copying;
 mod exec;
 pub mod ingress;
 pub mod layers;
+pub mod lease;
 pub mod links;
 mod listening;
 mod message;
@@ -47,13 +48,13 @@ pub use recorded::{RUNNER_PID, end_recorded};
 
 use self::{
     cgroup::Cgroups,
-    message::Message,
+    message::{Message, Stopped},
     output::Output,
     record::Tasks,
     renewal::{Inherited, Wish},
     scope::Scope,
     stage::Means,
-    supervisor::{Stopped, Supervisor},
+    supervisor::Supervisor,
     user::{User, Users},
     wire::{NodeInfo, Renewal, Reply, Request},
 };
@@ -215,8 +216,9 @@ impl Prepared {
         if let Err(error) = copying::resume_all(folder.clone()).await {
             log::error!("cannot let the tasks continue that were paused for a copy: {error}");
         }
+        let lease = lease::NodeLease::read(&folder);
         let tasks = Tasks::open(folder, node)?;
-        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own) };
+        let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
         let mut supervisor = Supervisor::new(node, means, output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
         // Now this program has opened the pipes itself, and the old mover ends.

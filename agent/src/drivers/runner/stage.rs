@@ -3,6 +3,7 @@
 
 use super::{
     cgroup::{self, Cgroups},
+    lease::NodeLease,
     pipe,
     ports::Reserved,
     record::{TaskFile, Tasks, id_of},
@@ -36,6 +37,7 @@ pub struct Means {
     pub users: Arc<Users>,
     /// Folders that belong to Disco itself. Containers cannot get them.
     pub own: Arc<Vec<PathBuf>>,
+    pub lease: Arc<NodeLease>,
 }
 
 /// What to start, and how often it was started before.

@@ -45,6 +45,7 @@ pub fn start(node: &NodeInfo, means: &Means, request: Request, taken: &BTreeSet<
     if let Some(before) = &before {
         end_last_run(before).map_err(|error| format!("its last run has not ended: {error}"))?;
     }
+    means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
         let started = container::start(node, means, request, before, taken);
         return started.map(|(started, building)| (started, Some(Building::Container(building))));

@@ -10,7 +10,7 @@ use super::{
     container,
     exec::Beside,
     listening,
-    message::{self, Message},
+    message::{self, Message, Stopped},
     output::{Moving, Output},
     packets::Lost,
     pipe,
@@ -51,15 +51,6 @@ const UNUSED_MAX: Duration = Duration::from_secs(60);
 
 /// How long another program waits to take over, while layers of images are unpacked and containers are built.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
-
-/// Why the supervisor has stopped its work.
-pub enum Stopped {
-    /// The runner is not needed any more.
-    Idle,
-    /// Another program must take over. No task is being started, and no program runs in the environment of a task. If the other program
-    /// cannot run, the supervisor can continue.
-    Renew(Wish),
-}
 
 /// The daemon that is connected.
 struct Daemon {
@@ -334,6 +325,7 @@ impl Supervisor {
                 }
             }
             TaskCall::Forget { number } => self.forget(number).await,
+            TaskCall::Lease { since_ms } => self.means.lease.renew(since_ms).await,
             // The daemon fetches images.
             TaskCall::Fetch { .. } | TaskCall::FetchNext { .. } => {}
         }
@@ -411,7 +403,8 @@ impl Supervisor {
         building: Option<Building>,
     ) {
         let ((stop, wishes), (linked, opened)) = (async_channel::bounded(4), async_channel::bounded(1));
-        let number = task.number();
+        let (number, kill) = (task.number(), stop.clone());
+        let lapse = self.means.lease.enforce(&task, move |why| drop(kill.try_send(StopWish { failure: Some(why), ..StopWish::KILL })));
         self.running.insert(number, Running::new(&task, stop, linked, reserved));
         if single_of(&task.order.service).is_some() {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
@@ -451,7 +444,7 @@ impl Supervisor {
             let event = watched.until_ended(process).or(shorten).or(look).await;
             let _ = messages.send(Message::Over(number, event)).await;
         };
-        self.spawner.0.spawn(watch).detach();
+        self.spawner.0.spawn(watch.or(lapse)).detach();
     }
 
     async fn stop(&mut self, number: TaskNumber, wish: StopWish) {

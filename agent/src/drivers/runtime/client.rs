@@ -150,8 +150,11 @@ impl Client {
     }
 
     fn open(&mut self, call: TaskCall) -> u64 {
-        if matches!(call, TaskCall::Start { .. }) {
-            self.known.entry(call.number()).or_insert(false);
+        match &call {
+            TaskCall::Start { order, .. } => drop(self.known.entry(order.number).or_insert(false)),
+            // Only the newest lease counts.
+            TaskCall::Lease { .. } => self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. })),
+            _ => {}
         }
         self.last_id = self.last_id.wrapping_add(1);
         self.open.insert(self.last_id, call);
@@ -167,8 +170,9 @@ impl Client {
         let starts: Vec<TaskCall> =
             self.open.extract_if(.., |_, call| matches!(call, TaskCall::Start { .. })).map(|(_, call)| call).collect();
         for call in starts {
+            let TaskCall::Start { order, .. } = call else { continue };
             self.tell(
-                call.number(),
+                order.number,
                 TaskEvent::NotStarted { why: format!("the runner (the process that runs tasks) does not answer: {error}") },
             );
         }

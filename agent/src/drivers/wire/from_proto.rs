@@ -69,8 +69,8 @@ pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKe
             let node = if node.is_empty() { None } else { Some(node_id(&node)?) };
             volume(VolumeChange::Copy { name, node, is_planned: false })
         }
-        Wire::VolumeFromCopy(v1::VolumeFromCopy { name, node, repository, import }) => {
-            volume(VolumeChange::FromCopy { name, node: node_id(&node)?, repository, import })
+        Wire::VolumeFromCopy(v1::VolumeFromCopy { name, node, repository, import, at_ms }) => {
+            volume(VolumeChange::FromCopy { name, node: node_id(&node)?, repository, import, at_ms })
         }
         Wire::ImageSet(set) => {
             let digest = set.digest.parse().map_err(|why: String| refuse("invalid", why))?;

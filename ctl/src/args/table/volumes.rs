@@ -1,6 +1,8 @@
 //! The commands for volumes.
 
 use super::{Command, STALE, Spec, YES, needs, valued};
+use crate::args::units::{self, Since};
+use crate::terminal::message::Failure;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum VolumeCommand {
@@ -24,6 +26,9 @@ pub enum VolumeCommand {
         name: String,
         to: Option<String>,
     },
+    Copies {
+        name: String,
+    },
     Password {
         name: String,
     },
@@ -39,11 +44,12 @@ pub enum VolumeCommand {
         to: Option<String>,
         yes: bool,
     },
-    /// `to`, `new_name`: only for copies.
+    /// `to`, `new_name`, `at`: only for copies.
     Restore {
         name: String,
         to: Option<String>,
         new_name: Option<String>,
+        at: Option<Since>,
         yes: bool,
     },
 }
@@ -95,19 +101,24 @@ NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it:
         operands: &[needs("NAME")],
         flags: &[
             valued("to", "NODE", "the node that gets the copy (default: the volume's node; if it is lost, the one with the copy)"),
-            valued("as", "NEW", "make another volume of this name from the newest copy"),
+            valued("as", "NEW", "make another volume of this name from the copy"),
+            valued("at", "TIME", "take the last copy that was made until TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
             valued("from", "FOLDER", "take the files of a folder of this machine in place of a copy"),
             YES,
         ],
-        summary: "bring a volume back that was given up, or go on with its newest copy",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to or --as, the newest copy becomes a volume.\nThe data that it replaces stays on its node; with --from, for 7 days.",
+        summary: "bring a volume back that was given up, or go on with a copy of it",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, a copy becomes a volume: without --at, the newest.\nThe data that it replaces stays on its node; with --from, for 7 days.",
         parse: |w| {
             let [to, new_name] = ["to", "as"].map(|flag| w.value(flag).map(str::to_owned));
+            let at = w.value("at").map(units::since).transpose()?;
             if let Some(from) = w.value("from").map(str::to_owned) {
+                if at.is_some() {
+                    return Err(Failure::error("--at chooses a copy, but --from takes a folder").hint("leave out one of them"));
+                }
                 let name = new_name.unwrap_or_else(|| w.required(0));
                 return Ok(Command::Volume(VolumeCommand::Refill { name, from, to, yes: w.switch("yes") }));
             }
-            Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, yes: w.switch("yes") }))
+            Ok(Command::Volume(VolumeCommand::Restore { name: w.required(0), to, new_name, at, yes: w.switch("yes") }))
         },
     },
     Spec {
@@ -119,6 +130,14 @@ NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it:
 The cluster completes the move even if you interrupt this command. To cancel it, name the node that the volume is on.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
+    },
+    Spec {
+        words: &["volume", "copies"],
+        operands: &[needs("NAME")],
+        flags: &[],
+        summary: "list the copies of a volume, the oldest first",
+        about: "`disco volume restore NAME --at TIME` takes one of them. Times are those of this machine's time zone.",
+        parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
     },
     Spec {
         words: &["volume", "password"],
@@ -154,14 +173,15 @@ mod tests {
             ),
             (
                 "volume restore data.3",
-                Command::Volume(VolumeCommand::Restore { name: "data.3".into(), to: None, new_name: None, yes: false }),
+                Command::Volume(VolumeCommand::Restore { name: "data.3".into(), to: None, new_name: None, at: None, yes: false }),
             ),
             (
-                "volume restore data --to n3 --as old --yes",
+                "volume restore data --to n3 --as old --at 2s --yes",
                 Command::Volume(VolumeCommand::Restore {
                     name: "data".into(),
                     to: Some("n3".into()),
                     new_name: Some("old".into()),
+                    at: Some(Since::Ago(2_000)),
                     yes: true,
                 }),
             ),
@@ -170,6 +190,7 @@ mod tests {
                 "volume restore data --from old",
                 Command::Volume(VolumeCommand::Refill { name: "data".into(), from: "old".into(), to: None, yes: false }),
             ),
+            ("volume copies data", Command::Volume(VolumeCommand::Copies { name: "data".into() })),
             ("volume password data", Command::Volume(VolumeCommand::Password { name: "data".into() })),
             ("volume backup data", Command::Volume(VolumeCommand::Backup { name: "data".into(), to: None })),
             ("volume rm data --yes", Command::Volume(VolumeCommand::Rm { name: "data".into(), yes: true })),

@@ -1,6 +1,6 @@
 //! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack one.
 
-use super::{Decision, PlanInput};
+use super::{Decision, PlanInput, losses};
 use crate::{
     logic::state::{HOUR_MS, bounded, rough},
     model::{
@@ -123,7 +123,7 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());
     let failed = recent.filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
-    let mut notes: Vec<String> = failed.take(NOTES_MAX).collect();
+    let mut notes: Vec<String> = failed.take(NOTES_MAX).chain(losses::notes(input)).collect();
     if !alone.is_empty() {
         let names = bounded(&alone.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", "), EVENT_TEXT_BYTES_MAX);
         notes.push(format!(

@@ -1,7 +1,7 @@
 //! Lists what `disco apply` would change, so that a person can check the changes first (`disco plan`).
 
 use crate::{
-    logic::state::State,
+    logic::state::{State, rough},
     model::{
         backup::Backups,
         limits::COPY_RATE,
@@ -69,9 +69,10 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
     let usual = Backups::default();
     let before = state.script_of(project).and_then(|script| script.backups.as_deref()).unwrap_or(&usual);
     let after = declaration.backups.as_deref().unwrap_or(&usual);
-    if (&before.bucket, before.rate) != (&after.bucket, after.rate) {
+    if (&before.bucket, before.rate, before.kept_ms()) != (&after.bucket, after.rate, after.kept_ms()) {
         let to = after.bucket.as_ref().map_or("another node".into(), |bucket| format!("s3://{} at {}", bucket.path, bucket.endpoint));
-        add('~', "copies of volumes".into(), format!("to {to}, at most {} a second", size(after.rate.unwrap_or(COPY_RATE))));
+        let rate = size(after.rate.unwrap_or(COPY_RATE));
+        add('~', "copies of volumes".into(), format!("to {to}, at most {rate} a second, kept for {}", rough(after.kept_ms())));
     }
     let named: BTreeSet<&String> = before.volumes.keys().chain(after.volumes.keys()).collect();
     for name in named.into_iter().filter(|name| before.of(name) != after.of(name)) {

@@ -60,7 +60,7 @@ fn all(state: &State, leader: NodeId) -> Vec<Work> {
         Some(Work { repository: part.repository, volume: part.new, nodes: moves::nodes(moving), turn: None })
     });
     let filled = state.given_up_volumes().filter(|volume| !volume.is_over).filter_map(|volume| {
-        let repository = volume.copy.as_ref()?.repository;
+        let repository = volume.copy.as_ref().filter(|source| !source.is_filled)?.repository;
         let nodes = [volume.record.node, state.repository(repository)?.node().unwrap_or(leader)];
         Some(Work { repository, volume: volume.record.number, nodes, turn: None })
     });

@@ -15,6 +15,7 @@ mod images;
 mod instances;
 mod joiners;
 mod liveness;
+mod losses;
 mod machines;
 mod members;
 mod minimum;
@@ -190,6 +191,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
     images::decide(input, &mut decisions);
     volumes::decide(input, &mut decisions);
     backups::decide(input, &mut decisions);
+    losses::decide(input, &mut decisions);
     moves::decide(input, &mut decisions);
     copies::decide(input, &mut decisions);
     certificates::decide(input, &mut decisions);
@@ -207,7 +209,9 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         let data = input.state.keeps_data(node.id).filter(|_| input.state.instance_of(node.id).is_some());
         let remedy = "`disco volume rm` gives up a volume and its data";
         let stays = data.map(|why| format!("; its machine is not replaced, because {why}: {remedy}")).unwrap_or_default();
-        problems.push(Problem::new(format!("node {} lost", node.name), format!("node {} is lost: {}{stays}", node.name, node.reason)));
+        let copy = losses::way_out(input, node.id).map(|text| format!("; {text}")).unwrap_or_default();
+        problems
+            .push(Problem::new(format!("node {} lost", node.name), format!("node {} is lost: {}{copy}{stays}", node.name, node.reason)));
     }
     reach::problems(input, &mut problems);
     instances::problems(input, &mut problems);

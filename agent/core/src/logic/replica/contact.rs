@@ -13,7 +13,7 @@ use crate::{
     model::{
         authority::Authorities,
         command::Command,
-        ids::{MemberId, NodeId},
+        ids::{MemberId, NodeId, Now},
         io::Effect,
         limits::{MANAGERS_MAX, REPORT_INTERVAL_MS},
         node::TaskUsers,
@@ -48,6 +48,8 @@ pub(super) struct Contact {
     leaderless_since: Option<u64>,
     next_report: u64,
     asked_at: Option<u64>,
+    /// When the newest report was sent. An answer may belong to an earlier one, for example after a pause of this process.
+    sent: Option<Now>,
     /// Round trip of the reports. It is smoothed, because the first report to a leader also takes the time of the handshake.
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report of this process.
@@ -153,6 +155,9 @@ impl Replica {
                 if let Some((leader, address)) = self.contact.leader() {
                     self.hear_leaders_address(leader, &address);
                 }
+                if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall)) {
+                    self.take_lease(sent);
+                }
                 self.handle_orders(orders);
                 self.contact.learn(managers, removed, authorities);
             }
@@ -234,7 +239,7 @@ impl Replica {
         if self.stopped || waiting || self.report_due().is_none_or(|at| self.now.mono < at) {
             return;
         }
-        self.contact.asked_at = Some(self.now.mono);
+        (self.contact.asked_at, self.contact.sent) = (Some(self.now.mono), Some(self.now));
         self.contact.next_report = self.now.mono + if self.leading.is_some() { LEADER_ASKS_EVERY_MS } else { REPORT_INTERVAL_MS };
         let report = Report {
             node: self.config.node,
@@ -283,11 +288,12 @@ impl Replica {
         Some(self.contact.asked_at.map_or(due, |at| at + REPORT_FORGOTTEN_AFTER_MS))
     }
 
-    /// When to send the next report, if one is needed: to stay in contact, or because of news about tasks.
+    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because of news about tasks.
     fn report_due(&self) -> Option<u64> {
         let may_report = self.seat_change.is_none();
         let routine = self.wants_to_report().then_some(self.contact.next_report);
-        routine.into_iter().chain(self.news_due().filter(|_| may_report)).min()
+        let lease = self.tasks.supervisor.lease_due().filter(|_| self.leading.is_none()).map(|at| at.max(self.contact.next_report));
+        routine.into_iter().chain(self.news_due().into_iter().chain(lease).filter(|_| may_report)).min()
     }
 
     /// The members of a group, in the form that other nodes need.

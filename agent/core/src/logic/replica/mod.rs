@@ -13,6 +13,7 @@
 //! - `moved.rs`: new addresses of managers while no node leads
 //! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in two machines
 //! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
+//! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
 //! - `recovery.rs`, `shutdown.rs`: continuing after the majority was lost; SIGTERM
@@ -34,6 +35,7 @@ mod hidden;
 mod images;
 mod joining;
 mod leading;
+mod leases;
 mod moved;
 mod notify;
 mod old_data;

@@ -2,7 +2,7 @@
 
 use super::Replica;
 use crate::model::{
-    ids::Ticket,
+    ids::{MemberId, NodeId, Now, Ticket},
     limits::{READS_PENDING_MAX, REQUEST_TIMEOUT_MS},
     query::{Answer, Query},
 };
@@ -11,9 +11,24 @@ use crate::model::{
 const ASK_AGAIN_MS: u64 = 500;
 
 struct Read {
-    ticket: Ticket,
-    query: Query,
+    purpose: Purpose,
     deadline: u64,
+}
+
+/// What waits for the confirmation. See `leases.rs` for the last two.
+pub(super) enum Purpose {
+    Query(Ticket, Query),
+    Lease { ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },
+    OwnLease(Now),
+}
+
+impl Read {
+    fn ticket(&self) -> Option<Ticket> {
+        match self.purpose {
+            Purpose::Query(ticket, _) | Purpose::Lease { ticket, .. } => Some(ticket),
+            Purpose::OwnLease(_) => None,
+        }
+    }
 }
 
 #[derive(Default)]
@@ -31,6 +46,23 @@ pub(super) struct Reads {
 impl Reads {
     fn len(&self) -> usize {
         self.waiting.len() + self.confirming.len() + self.confirmed.iter().map(|(_, r)| r.len()).sum::<usize>()
+    }
+
+    fn all(&self) -> impl Iterator<Item = &Read> {
+        self.waiting.iter().chain(&self.confirming).chain(self.confirmed.iter().flat_map(|(_, reads)| reads))
+    }
+
+    pub(super) fn add(&mut self, purpose: Purpose, now: u64) {
+        self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
+    }
+
+    /// Whether a lease of this node waits; `None`: the leader's own. One for each node is enough, and many reads must not crowd it out.
+    pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
+        self.all().any(|read| match read.purpose {
+            Purpose::Query(..) => false,
+            Purpose::Lease { node, .. } => of == Some(node),
+            Purpose::OwnLease(_) => of.is_none(),
+        })
     }
 
     /// Handles the contexts that the quorum confirmed, each with its log index. Only the newest context counts.
@@ -57,10 +89,10 @@ impl Reads {
     }
 
     pub(super) fn forget(&mut self, ticket: Ticket) {
-        self.waiting.retain(|r| r.ticket != ticket);
-        self.confirming.retain(|r| r.ticket != ticket);
+        self.waiting.retain(|r| r.ticket() != Some(ticket));
+        self.confirming.retain(|r| r.ticket() != Some(ticket));
         for (_, reads) in &mut self.confirmed {
-            reads.retain(|r| r.ticket != ticket);
+            reads.retain(|r| r.ticket() != Some(ticket));
         }
     }
 }
@@ -78,11 +110,12 @@ impl Replica {
         if self.reads.len() >= READS_PENDING_MAX {
             return self.reply(ticket, Answer::Busy);
         }
-        self.reads.waiting.push(Read { ticket, query, deadline: self.now.mono + REQUEST_TIMEOUT_MS });
+        self.reads.add(Purpose::Query(ticket, query), self.now.mono);
     }
 
     /// Requests a confirmation if reads wait and none is under way. True if raft has new output.
     pub(super) fn ask_reads(&mut self) -> bool {
+        self.ask_for_own_lease();
         let reads = &mut self.reads;
         if reads.asked.is_some_and(|(_, at)| at + ASK_AGAIN_MS <= self.now.mono) {
             reads.asked = None;
@@ -109,26 +142,25 @@ impl Replica {
         let applied = self.applied;
         let due: Vec<Read> = self.reads.confirmed.extract_if(.., |(index, _)| *index <= applied).flat_map(|(_, reads)| reads).collect();
         for read in due {
-            let answer = Answer::Read { index: applied, view: self.view(&read.query) };
-            self.reply(read.ticket, answer);
+            match read.purpose {
+                Purpose::Query(ticket, query) => {
+                    let answer = Answer::Read { index: applied, view: self.view(&query) };
+                    self.reply(ticket, answer);
+                }
+                Purpose::Lease { ticket, node, leave_seat, wall_ms } => self.grant_lease(ticket, node, leave_seat, wall_ms),
+                Purpose::OwnLease(asked) => self.grant_own_lease(asked),
+            }
         }
     }
 
     pub(super) fn fail_reads(&mut self, answer: &Answer) {
-        for read in self.reads.take_all() {
-            self.reply(read.ticket, answer.clone());
+        for ticket in self.reads.take_all().iter().filter_map(Read::ticket) {
+            self.reply(ticket, answer.clone());
         }
     }
 
     pub(super) fn expire_reads(&mut self) {
-        let oldest = self
-            .reads
-            .waiting
-            .iter()
-            .chain(&self.reads.confirming)
-            .chain(self.reads.confirmed.iter().flat_map(|(_, r)| r))
-            .map(|r| r.deadline)
-            .min();
+        let oldest = self.reads.all().map(|read| read.deadline).min();
         if oldest.is_some_and(|by| by <= self.now.mono) {
             let answer = self.unavailable();
             self.fail_reads(&answer);

@@ -13,6 +13,7 @@ use crate::model::{
     notice::Problem,
     query::{Answer, Report},
     report::DOUBLED,
+    task::Orders,
     volume::VolumeChange,
 };
 use std::collections::BTreeMap;
@@ -141,9 +142,14 @@ impl Replica {
         if let Some(member) = stray_seat {
             self.discharge_stray(reporter, member);
         }
-        let orders = Box::new(self.orders_for(reporter));
+        self.answer_report(ticket, reporter, leave_seat, wall_ms);
+    }
+
+    /// The leader's answer to a report. `lease`: see `Orders::lease`.
+    pub(super) fn reported(&self, reporter: NodeId, leave_seat: Option<MemberId>, lease: Option<u64>) -> Answer {
+        let orders = Box::new(Orders { lease, ..self.orders_for(reporter) });
         let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
-        let answer = Answer::Reported {
+        Answer::Reported {
             leader: self.config.node,
             leader_address: self.config.address.clone(),
             managers: self.peers_in(&group),
@@ -153,8 +159,7 @@ impl Replica {
             leave_seat,
             calls_back: self.is_hidden(reporter),
             log: self.log_facts(),
-        };
-        self.reply(ticket, answer);
+        }
     }
 
     /// Whether this seat was in the group and has left it for good.

@@ -42,7 +42,7 @@ impl Replica {
         self.add_certificates(&mut ingress);
         let mut links = Box::new(self.state.links_of(node));
         self.add_hidden_nodes(node, &mut links);
-        Orders { index: self.applied, tasks, secrets, next_images, links, ingress: Box::new(ingress) }
+        Orders { index: self.applied, tasks, secrets, next_images, links, ingress: Box::new(ingress), lease: None }
     }
 
     pub(super) fn handle_task_secrets(&mut self, ticket: Ticket, task: TaskNumber) {

@@ -16,6 +16,7 @@ use crate::{
         command::Command,
         ingress::IngressTable,
         io::{Effect, Level},
+        lease::LAPSED,
         link::{LinkTable, PublishedPort},
         task::{Orders, TaskCall, TaskEvent, TaskNumber, TaskOrder, TaskSeen},
     },
@@ -60,6 +61,9 @@ impl Tasks {
 
 impl Replica {
     pub(super) fn handle_task(&mut self, number: TaskNumber, event: TaskEvent) {
+        if matches!(&event, TaskEvent::Failed { why, .. } if why == LAPSED) {
+            self.log(Level::Warn, format!("task {} was {LAPSED}", number.0));
+        }
         self.tasks.supervisor.handle(number, event, self.now.mono);
     }
 

@@ -311,6 +311,7 @@ impl State {
             (_, NodeState::Draining) => self.event("node.draining", &name, reason),
             (_, NodeState::Joining) => {}
         }
+        self.check_losses();
         self.update_service_health();
         Outcome::Done
     }

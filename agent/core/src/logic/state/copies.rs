@@ -5,10 +5,13 @@
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
-    copies::{CopyRecord, CopySource, Keeper, Repository},
+    backup::Backups,
+    copies::{CopyRecord, CopySource, EarlierCopy, Keeper, Repository},
     ids::NodeId,
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX, REPOSITORIES_PER_VOLUME_MAX, REPOSITORY_MS_MAX, VOLUME_KEPT_MS},
-    node::NodeState,
+    limits::{
+        COPIES_KEPT_MS, EARLIER_COPIES_MAX, EARLIER_COPIES_PER_REPOSITORY_MAX, EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, REPOSITORIES_MAX,
+        REPOSITORIES_PER_VOLUME_MAX, VOLUME_KEPT_MS,
+    },
     volume::{GivenUpVolume, VolumeRecord},
 };
 
@@ -71,10 +74,18 @@ impl State {
         Outcome::Done
     }
 
+    /// For how long a repository takes copies. It is deleted when the next one has done so too.
+    fn kept_ms(&self, volume: &str) -> u64 {
+        self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
+    }
+
     /// The keeper's repository that takes further copies of the volume.
     fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
-        let is_open = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(REPOSITORY_MS_MAX);
-        self.repositories_of(volume.number).find(|(_, copies)| copies.keeper == *keeper && is_open(copies)).map(|(number, _)| number)
+        let is_open = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        self.repositories_of(volume.number)
+            .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
+            .map(|(number, _)| number)
+            .last()
     }
 
     /// Whether the keeper has a repository for the next copy, or may get one.
@@ -130,21 +141,26 @@ impl State {
 
     pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
         let now = self.stamp_ms;
+        let recent_ms = self.repository(number).map_or(0, |copies| self.kept_ms(&copies.name).min(VOLUME_KEPT_MS));
+        let listed_max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
         let Some(repository) = self.change_repository(number).filter(|repository| !repository.is_over) else { return Outcome::Done };
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
         // A request that came during this copy is for newer data.
         repository.is_due &= copy.at_ms < repository.changed_ms;
+        repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
         repository.problem.clear();
         let volume = repository.volume;
+        let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
+        all.for_each(|copies| thin_out(&mut copies.earlier, listed_max, now));
         // Copies on the volume's own node, which a restored volume may have, are the least useful ones.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
         // Of two repositories with recent copies, the earlier one stays. Otherwise two quick changes of the place would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
-            let is_recent = now < copies.changed_ms.saturating_add(VOLUME_KEPT_MS);
+            let is_recent = now < copies.changed_ms.saturating_add(recent_ms);
             (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { copies.changed_ms })
         };
         let oldest = filled().filter(|(other, _)| *other != number).min_by_key(worth).map(|(oldest, _)| oldest);
@@ -156,20 +172,18 @@ impl State {
         Outcome::Done
     }
 
-    /// Prepares a volume that gets the data of the newest copy in this repository.
-    pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64) -> Outcome {
+    /// Prepares a volume that gets the data of a copy in this repository: the one with this time, or the newest.
+    pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64, at_ms: Option<u64>) -> Outcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
             return Outcome::refused("not_found", format!("there are no copies with the number {repository}"));
         };
-        let Some(copy) = source.newest.clone() else {
-            return Outcome::refused("not_found", "the first copy of this volume is not ready yet".into());
+        let Some(snapshot) = source.snapshot(at_ms) else {
+            let why =
+                if at_ms.is_some() { "this volume has no copy of that time" } else { "the first copy of this volume is not ready yet" };
+            return Outcome::refused("not_found", why.into());
         };
-        if let Some(keeper) = source
-            .node()
-            .and_then(|node| self.nodes.get(&node))
-            .filter(|keeper| !matches!(keeper.state, NodeState::Ready | NodeState::Draining))
-        {
-            return Outcome::refused("stale", format!("the copy is on {}, which is {}", keeper.name, keeper.state.as_str()));
+        if let Some(keeper) = source.node().filter(|keeper| !self.is_present(*keeper)) {
+            return Outcome::refused("stale", format!("the copy is on {}", self.why_not_there(keeper)));
         }
         let present = self.volume(&name).map_or(0, |volume| volume.number);
         if present != 0 && present != source.volume {
@@ -183,7 +197,7 @@ impl State {
         }
         match self.new_volume(name, node, import) {
             Ok(new) => {
-                new.copy = Some(CopySource { repository, snapshot: copy.snapshot, replaces: present });
+                new.copy = Some(CopySource { repository, snapshot, replaces: present, together: Vec::new(), is_filled: false });
                 Outcome::Done
             }
             Err(refused) => refused,
@@ -192,7 +206,7 @@ impl State {
 
     /// The new volume is complete and gets its name. The volume whose place it takes is given up, but its data stays until a person deletes
     /// it: it may be newer than the copy.
-    pub(super) fn volume_filled(&mut self, number: u64) -> Outcome {
+    pub(super) fn replace_by_copy(&mut self, number: u64) -> Outcome {
         let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
         let Some(GivenUpVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else { return Outcome::Done };
         let present = self.volume(&name).map_or(0, |volume| volume.number);
@@ -236,13 +250,11 @@ impl State {
 
     /// The volumes of lost nodes whose newest copy is on this node.
     pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
-        let is_away =
-            |node: &NodeId| !self.nodes.get(node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining));
         let newest = |volume: u64| {
             let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
             copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
         };
-        let lost = self.volumes().filter(move |(_, volume)| volume.node != node && is_away(&volume.node));
+        let lost = self.volumes().filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
     }
 
@@ -250,5 +262,17 @@ impl State {
     pub(super) fn end_copies_of(&mut self, volume: u64) {
         let repositories = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
         repositories.filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);
+    }
+}
+
+/// Drops copies from the list until `max` are left: those that leave the smallest gap for their age. The first and the last stay.
+fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64) {
+    while copies.len() > max {
+        let gap = |at: &usize| {
+            let (before, after) = (copies[at - 1].at_ms, copies[at + 1].at_ms);
+            (u128::from(after.saturating_sub(before)) << 20) / u128::from(now.saturating_sub(before).max(1))
+        };
+        let Some(at) = (1..copies.len() - 1).min_by_key(gap) else { return };
+        copies.remove(at);
     }
 }

@@ -22,14 +22,18 @@ impl State {
             VolumeChange::Forget(number) => self.volume_forget(number),
             VolumeChange::Copy { name, node, is_planned } => self.volume_copy(&name, node, is_planned),
             VolumeChange::Copied { repository, copy } => self.volume_copied(repository, copy),
-            VolumeChange::FromCopy { name, node, repository, import } => self.volume_from_copy(name, node, repository, import),
+            VolumeChange::FromCopy { name, node, repository, import, at_ms } => {
+                self.volume_from_copy(name, node, repository, import, at_ms)
+            }
             VolumeChange::Filled(number) => self.volume_filled(number),
             VolumeChange::CopyFailed { repository, volume, why, is_full } => self.volume_copy_failed(repository, volume, why, is_full),
             VolumeChange::Move { name, node } => self.volume_move(&name, node),
             VolumeChange::Moved { repository, step, snapshot } => self.move_step_done(repository, step, snapshot),
             VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),
             VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
+            VolumeChange::Lost { name, node, silent_ms } => self.volume_lost(&name, node, silent_ms),
         };
+        self.check_losses();
         self.check_move();
         outcome
     }

@@ -20,6 +20,7 @@ mod instances;
 mod join;
 mod kv;
 mod links;
+mod losses;
 mod moves;
 mod projects;
 mod recovery;

@@ -27,7 +27,7 @@ impl State {
     }
 
     /// This volume and all others on its node that services use together with it, in the order of their names.
-    fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
+    pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
         let specs = || self.services.values().map(|service| service.spec());
         let names =
             reachable([name], |one| specs().filter(|spec| spec.data().any(|used| used == one)).flat_map(ServiceSpec::data).collect());

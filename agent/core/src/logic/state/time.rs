@@ -78,6 +78,7 @@ impl State {
                 by.correct(&mut repository.made_ms);
                 repository.proved_ms.iter_mut().for_each(|at| by.correct(at));
                 repository.newest.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
+                repository.earlier.iter_mut().for_each(|copy| by.correct(&mut copy.at_ms));
             }
         }
         secrets.iter_mut().flat_map(|secrets| secrets.values_mut()).for_each(|secret| by.correct(&mut secret.changed_ms));

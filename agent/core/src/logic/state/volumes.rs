@@ -67,9 +67,12 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// Why this node and its machine must stay: it has volumes, or the newest copy of a volume whose own node is lost. `None`: it has none.
+    /// Why this node and its machine must stay: it has volumes, data whose place a copy has taken, or the newest copy of a volume whose own
+    /// node is lost. `None`: it has none of these.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
-        let volumes: Vec<String> = self.volumes_on(node).map(|name| self.volume_text(name)).collect();
+        let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
+        let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
+        let volumes: Vec<String> = self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside).collect();
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let are = if volumes.len() == 1 { "the volume" } else { "the volumes" };
         if volumes.is_empty() {

@@ -34,7 +34,22 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
 }
 
 fn volume(options: &Value) -> Result<Backup, String> {
-    let fields = match Fields::of(options, "", &["backup"], &["size", "on_loss", "disk"])?.get("backup") {
+    let fields = Fields::of(options, "", &["backup", "on_loss"], &["size", "disk"])?;
+    Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(&fields)? })
+}
+
+/// `None`: "wait".
+fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
+    if value == "wait" {
+        return Ok(None);
+    }
+    let fields = value.is_object().then(|| Fields::of(value, "on_loss.", &["restore"], &[])).transpose()?;
+    let after_ms = fields.map(|fields| fields.read("restore", duration)).transpose()?.flatten();
+    after_ms.map(Some).ok_or_else(|| "`on_loss` must be \"wait\" or like { restore: \"15m\" }".into())
+}
+
+fn backup(volume: &Fields) -> Result<Backup, String> {
+    let fields = match volume.get("backup") {
         None | Some(Value::Bool(true)) => return Ok(NIGHTLY.clone()),
         Some(Value::Bool(false)) => return Ok(Backup { every_ms: None, ..NIGHTLY.clone() }),
         Some(backup) => Fields::of(backup, "backup.", &["every", "before", "pause", "skip"], &[])?,
@@ -44,15 +59,16 @@ fn volume(options: &Value) -> Result<Backup, String> {
         before: fields.read("before", texts)?.unwrap_or_default(),
         pause_ms: fields.read("pause", duration)?.unwrap_or(NIGHTLY.pause_ms),
         skip: fields.read("skip", texts)?.unwrap_or_default(),
+        ..NIGHTLY.clone()
     })
 }
 
 fn target(options: &Value) -> Result<Backups, String> {
-    let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate"], &["keep"])?;
+    let fields = Fields::of(options, "", &["to", "endpoint", "region", "key", "rate", "keep"], &[])?;
     let bucket = fields.read("to", text)?.filter(|to| to != "node").map(|to| bucket(&to, &fields)).transpose()?;
     match ["endpoint", "region", "key"].into_iter().find(|field| bucket.is_none() && fields.get(field).is_some()) {
         Some(field) => Err(format!("`{field}` needs a bucket in `to`")),
-        None => Ok(Backups { bucket, rate: fields.read("rate", size)?, ..Backups::default() }),
+        None => Ok(Backups { bucket, rate: fields.read("rate", size)?, keep_ms: fields.read("keep", duration)?, ..Backups::default() }),
     }
 }
 
@@ -72,7 +88,7 @@ mod tests {
 
     #[test]
     fn options_have_defaults() {
-        assert_eq!(read(&json!({ "volumes": { "data": { "backup": true } }, "backups": { "to": "node" } })), Ok(None));
+        assert_eq!(read(&json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })), Ok(None));
         let volumes = json!({ "a": { "backup": false }, "b": { "backup": { "every": "6h", "before": ["sync"], "skip": ["*.tmp"] } } });
         let read = read(&json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }));
         let backups = read.expect("the options are valid").expect("they change something");
@@ -87,11 +103,14 @@ mod tests {
         let backups = |options| json!({ "backups": options });
         for (declared, expected) in [
             (volume(json!({ "size": "1GiB" })), "volume `data`: `size` is not available yet"),
-            (volume(json!({ "on_loss": { "restore": "15m" } })), "`on_loss` is not available yet"),
+            (volume(json!({ "on_loss": { "restore": "5s" } })), "`on_loss.restore` must be at least 20 s"),
+            (volume(json!({ "on_loss": "restore" })), "`on_loss` must be \"wait\" or"),
+            (volume(json!({ "on_loss": {} })), "`on_loss` must be \"wait\" or"),
             (volume(json!({ "backup": { "every": "1m" } })), "`backup.every` must be at least"),
             (volume(json!({ "backup": { "pause": "1h" } })), "`backup.pause` must be at most"),
             (volume(json!({ "backup": { "before": "sync" } })), "`backup.before` must be a list"),
-            (backups(json!({ "keep": { "days": 7 } })), "`keep` is not available yet"),
+            (backups(json!({ "keep": { "days": 7 } })), "`keep` must be a duration"),
+            (backups(json!({ "keep": 7 })), "`keep` must be from \"1d\" to \"366d\""),
             (backups(json!({ "rate": 5 })), "`rate` must be at least"),
             (backups(json!({ "to": "bucket" })), "`to` must be"),
             (backups(json!({ "to": "s3://a/../b" })), "`to` must be"),

@@ -294,6 +294,7 @@ mod tests {
             pids_max: Some(100),
             files_max: Some(4096),
             files: BTreeMap::new(),
+            lease_ms: None,
         };
         assert_eq!(spec.container.as_deref(), Some(&expected));
         assert_eq!(parse("db", &with(&json!({}))).map(|spec| spec.command), Ok(Vec::new()), "the image names the program");

@@ -1,0 +1,79 @@
+//! Decides when `on_loss` restores the volumes of a lost node, and on which node. See `state/losses.rs`.
+
+use super::{Decision, PlanInput, placement::FreeCapacity};
+use crate::{
+    logic::state::rough,
+    model::{
+        command::Command,
+        ids::NodeId,
+        node::NodeRecord,
+        volume::{VolumeChange, VolumeRecord},
+    },
+};
+
+/// The status has at most this many notes about `on_loss`.
+const NOTES_MAX: usize = 8;
+
+/// Begins at most one restore, because the state adds the volumes that services use together.
+pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
+    let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
+    decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
+}
+
+/// Why volumes with `on_loss` are not restored now, or would not be.
+pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
+    let note = |(name, volume): (&str, &VolumeRecord)| match input.state.is_lost(volume.node) {
+        true => restore(input, name, volume.node).err().map(|why| format!("volume {name} is not restored yet: {why}")),
+        false => input.state.loss(name).err().map(|why| format!("`on_loss` could not restore volume {name} now: {why}")),
+    };
+    declared(input).filter_map(note).take(NOTES_MAX)
+}
+
+/// How a person goes on with the first volume of a lost node that has a copy. `disco volume ls` shows all.
+pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
+    input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
+        let at_ms = input.state.copies_elsewhere(volume).filter_map(|copies| copies.at_ms()).max()?;
+        let age = rough(input.stamp_ms().saturating_sub(at_ms));
+        Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` goes on with it"))
+    })
+}
+
+fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {
+    input.state.volumes().filter(|(name, _)| input.state.backup_of(name).restore_after_ms.is_some())
+}
+
+/// # Errors
+/// Why the restore does not begin now.
+fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, String> {
+    let state = input.state;
+    let loss = state.loss(name)?;
+    // A new leader counts from its own beginning: the last one may have granted a lease just before.
+    let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
+    // After a long pause of the leader itself, the node must get some time to report.
+    let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
+    let left_ms = loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
+    if left_ms > 0 {
+        return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
+    }
+    let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
+    let failed = repositories().filter(|copies| !copies.problem.is_empty()).max_by_key(|copies| copies.changed_ms);
+    if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms) {
+        return Err(format!("the last attempt has failed: {}", failed.problem));
+    }
+    let (room, mut why) = (FreeCapacity::new(state).after_ends(), "no other node is ready".to_owned());
+    let users = || state.services.values().filter(|service| service.spec().data().any(|used| loss.parts.iter().any(|part| part.0 == used)));
+    let mut nodes: Vec<&NodeRecord> = state.nodes.values().filter(|node| state.takes_tasks(node) && input.can_take_part(node)).collect();
+    nodes.retain(|node| {
+        let mut room = room.clone();
+        users().all(|service| {
+            let reserved = room.reserve(&service.name, service.version, service.spec(), node.id);
+            reserved.map_err(|lack| why = format!("service {} cannot run on {}: {lack}", service.name, node.name)).is_ok()
+        })
+    });
+    // If the copy is on another node than the new volume, the data has two places at once.
+    nodes.sort_by_key(|node| (repositories().any(|copies| copies.node() == Some(node.id)), state.volumes_on(node.id).count()));
+    // The node of a failed attempt may be full. The time of the failure chooses any node.
+    let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len().max(1) as u64);
+    let node = nodes.get(turn as usize).ok_or(why)?.id;
+    Ok(VolumeChange::Lost { name: name.to_owned(), node, silent_ms })
+}

@@ -1,0 +1,59 @@
+//! Grants leases (`model::lease`), and gets this node's own.
+//!
+//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that it still leads. So every
+//! later leader begins after the request, and waits for the whole lease before it restores a volume. A lost node gets no lease: the restore
+//! may have begun. The entry that makes the node ready again also cancels this restore.
+
+use super::{Replica, reads::Purpose};
+use crate::model::{
+    ids::{MemberId, NodeId, Now, Ticket},
+    lease::Lease,
+    node::NodeState,
+};
+
+/// An answer that takes longer by the wall clock gives no lease. The machine may have slept, and its monotonic clock does not count that.
+const ANSWERED_WITHIN_MS: u64 = 15_000;
+
+impl Replica {
+    fn may_get_lease(&self, node: NodeId) -> bool {
+        self.state.nodes.get(&node).is_some_and(|node| node.state != NodeState::Lost)
+    }
+
+    /// Answers a report, with a lease if the node needs one. `wall_ms` identifies the report.
+    pub(super) fn answer_report(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
+        let tasks = self.state.tasks.values().filter(|task| task.node == node);
+        let mut specs = tasks.filter_map(|task| self.state.services.get(&task.service)?.specs.get(&task.version));
+        if specs.any(|spec| Lease::of(spec).is_some()) && self.may_get_lease(node) && !self.reads.confirms_lease_of(Some(node)) {
+            self.reads.add(Purpose::Lease { ticket, node, leave_seat, wall_ms }, self.now.mono);
+        } else {
+            let answer = self.reported(node, leave_seat, None);
+            self.reply(ticket, answer);
+        }
+    }
+
+    /// A majority has confirmed this leader since the report has arrived.
+    pub(super) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
+        let answer = self.reported(node, leave_seat, self.may_get_lease(node).then_some(wall_ms));
+        self.reply(ticket, answer);
+    }
+
+    /// A leader sends no reports, so it asks the majority itself.
+    pub(super) fn ask_for_own_lease(&mut self) {
+        let is_due = || self.tasks.supervisor.lease_due().is_some_and(|at| at <= self.now.mono);
+        if self.leads_settled() && is_due() && self.may_get_lease(self.config.node) && !self.reads.confirms_lease_of(None) {
+            self.reads.add(Purpose::OwnLease(self.now), self.now.mono);
+        }
+    }
+
+    pub(super) fn grant_own_lease(&mut self, asked: Now) {
+        if self.may_get_lease(self.config.node) {
+            self.take_lease(asked);
+        }
+    }
+
+    pub(super) fn take_lease(&mut self, asked: Now) {
+        if self.now.wall <= asked.wall.saturating_add(ANSWERED_WITHIN_MS) {
+            self.tasks.supervisor.renew_lease(asked.mono);
+        }
+    }
+}

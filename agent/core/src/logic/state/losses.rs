@@ -1,0 +1,142 @@
+//! `on_loss`: the newest copies take the place of the volumes of a lost node, without a person.
+//!
+//! Each task that may write to these volumes must have a lease (`model::lease`) that is over. The volumes that services use together get
+//! their names in one entry. Until then the old volumes are untouched, so the restore is cancelled if their node returns.
+
+use super::{State, apply::Outcome, events::bounded, rough};
+use crate::model::{
+    copies::CopySource,
+    ids::NodeId,
+    lease::Lease,
+    limits::{NAME_BYTES_MAX, VOLUMES_MAX},
+    node::NodeState,
+    volume::GivenUpVolume,
+};
+
+/// What the cluster restores if the node of a volume is lost.
+pub struct Loss {
+    /// For how long the node must be silent.
+    pub after_ms: u64,
+    /// The volumes, each with the repository of its newest copy.
+    pub parts: Vec<(String, u64)>,
+}
+
+impl State {
+    pub fn is_lost(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost)
+    }
+
+    /// # Errors
+    /// Why the cluster cannot restore this volume by itself now, as text for people.
+    pub fn loss(&self, name: &str) -> Result<Loss, String> {
+        let from = self.volume(name).ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?.node;
+        let mut loss = Loss { after_ms: 0, parts: Vec::new() };
+        for (name, volume) in self.used_with(name, from) {
+            if name.starts_with('/') {
+                return Err(format!("its services write to {name}, a folder of the node"));
+            }
+            let after_ms = self.backup_of(name).restore_after_ms;
+            loss.after_ms = loss.after_ms.max(after_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))?);
+            let elsewhere = self.repositories_of(volume.number).filter(|(_, copies)| copies.node() != Some(from));
+            let newest = elsewhere.filter(|(_, copies)| copies.newest.is_some()).max_by_key(|(_, copies)| copies.at_ms());
+            let (repository, copies) = newest.ok_or_else(|| format!("{name} has no copy; `disco volume backup {name}` makes one"))?;
+            if let Some(keeper) = copies.node().filter(|keeper| !self.is_present(*keeper)) {
+                return Err(format!("the newest copy of {name} is on {}", self.why_not_there(keeper)));
+            }
+            let is_replaced = self.arriving().any(|(_, source)| source.replaces == volume.number);
+            if is_replaced || self.moving().is_some_and(|moving| moving.has(name)) {
+                return Err(format!("the data of {name} is arriving at another node"));
+            }
+            loss.parts.push((name.to_owned(), repository));
+        }
+        for task in self.tasks.values().filter(|task| task.node == from && (task.wanted || !task.seen.state.ended())) {
+            // The state does not know which volumes the task of a removed service has.
+            let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
+            if spec.is_none_or(|spec| spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))) {
+                let may_write = || format!("task {}.{} may write to it, and does not stop by itself", task.service, task.number.0);
+                loss.after_ms = loss.after_ms.max(spec.and_then(Lease::of).ok_or_else(may_write)?.0);
+            }
+        }
+        if self.volumes().count().max(self.given_up_volumes().count() + loss.parts.len()) >= VOLUMES_MAX {
+            return Err("there are too many volumes: `disco volume rm NAME.NUMBER` deletes a given-up one".into());
+        }
+        Ok(loss)
+    }
+
+    pub(super) fn is_present(&self, node: NodeId) -> bool {
+        self.nodes.get(&node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
+    }
+
+    /// The new volumes that get the data of copies.
+    fn arriving(&self) -> impl Iterator<Item = (&GivenUpVolume, &CopySource)> {
+        self.given_up_volumes().filter(|new| !new.is_over).filter_map(|new| Some((new, new.copy.as_ref()?)))
+    }
+
+    fn change_source(&mut self, number: u64) -> Option<&mut CopySource> {
+        self.volumes.as_mut()?.given_up.get_mut(&number)?.copy.as_mut()
+    }
+
+    pub(super) fn volume_lost(&mut self, name: &str, to: NodeId, silent_ms: u64) -> Outcome {
+        let is_lost = self.volume(name).is_some_and(|volume| self.is_lost(volume.node));
+        let parts = match self.loss(name) {
+            Ok(loss) if is_lost && silent_ms >= loss.after_ms => loss.parts,
+            Ok(_) => return Outcome::refused("stale", format!("the node of volume {name} may still write to it")),
+            Err(why) => return Outcome::refused("stale", why),
+        };
+        let first = self.volumes.as_ref().map_or(0, |volumes| volumes.last) + 1;
+        let together: Vec<u64> = (first..).take(parts.len()).collect();
+        for ((name, repository), number) in parts.into_iter().zip(&together) {
+            let outcome = self.volume_from_copy(name, to, repository, *number, None);
+            match self.change_source(*number) {
+                Some(source) => source.together.clone_from(&together),
+                // `check_losses` cancels the other parts.
+                None => return outcome,
+            }
+        }
+        Outcome::Done
+    }
+
+    /// The new volume with this number has the data of its copy.
+    pub(super) fn volume_filled(&mut self, number: u64) -> Outcome {
+        self.check_losses();
+        let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty()) else {
+            return self.replace_by_copy(number);
+        };
+        source.is_filled = true;
+        let filled = self.arriving().filter(|(_, source)| source.together.contains(&number) && source.is_filled);
+        let filled: Vec<(GivenUpVolume, CopySource)> = filled.map(|(new, source)| (new.clone(), source.clone())).collect();
+        for (new, source) in filled.iter().filter(|(_, source)| source.together.len() == filled.len()) {
+            let from = self.volume(&new.name).map(|old| self.why_not_there(old.node)).unwrap_or_default();
+            let at_ms = self.repository(source.repository).and_then(|copies| copies.at_ms()).unwrap_or(0);
+            self.replace_by_copy(new.record.number);
+            let age = rough(self.stamp_ms.saturating_sub(at_ms));
+            self.event("volume.restored", &new.name, &format!("from a copy that is {age} old; newer data stays on {from}"));
+        }
+        Outcome::Done
+    }
+
+    /// Cancels the restores of `on_loss` that must not complete.
+    pub(super) fn check_losses(&mut self) {
+        while let Some((new, why)) = self.arriving_in_vain() {
+            self.event("volume.not_restored", &new.name, why);
+            self.volumes.get_or_insert_default().given_up.entry(new.record.number).and_modify(|new| new.is_over = true);
+        }
+    }
+
+    fn arriving_in_vain(&self) -> Option<(GivenUpVolume, &'static str)> {
+        self.arriving().filter(|(_, source)| !source.together.is_empty()).find_map(|(new, source)| {
+            let why = match self.volume(&new.name).filter(|old| old.number == source.replaces) {
+                None => "the volume was removed or replaced meanwhile",
+                Some(old) if !self.is_lost(old.node) => "its node is back, with newer data",
+                _ if self.backup_of(&new.name).restore_after_ms.is_none() => "it has no `on_loss` any more",
+                _ if !self.nodes.get(&new.record.node).is_some_and(|node| self.takes_tasks(node)) => "the new node takes no tasks",
+                _ if source.together.iter().any(|other| self.given_up_volume(*other).is_err()) => {
+                    "another volume of its services has failed"
+                }
+                _ if self.given_up_volumes().count() >= VOLUMES_MAX => "there are too many given-up volumes",
+                _ => return None,
+            };
+            Some((new.clone(), why))
+        })
+    }
+}

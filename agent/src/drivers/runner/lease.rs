@@ -1,0 +1,94 @@
+//! Kills tasks whose lease (`model::lease`) is over, also if the daemon hangs or is gone.
+//!
+//! The file `lease` has the boot id and the beginning of the lease, for the next runner. CLOCK_BOOTTIME is the same for all processes, no
+//! person can set it, and it counts the time in which the machine sleeps.
+
+use super::record::TaskFile;
+use crate::{
+    drivers::{helpers, process, syscall::SIGKILL},
+    model::{
+        lease::{LAPSED, Lease},
+        service::ServiceSpec,
+    },
+};
+use async_io::Timer;
+use rustix::time::{ClockId, clock_gettime};
+use std::{
+    fs,
+    path::{Path, PathBuf},
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering},
+    },
+    time::Duration,
+};
+
+/// Timers do not count the time in which the machine sleeps. So after a sleep, a task may run for this long.
+const LOOK_EVERY: Duration = Duration::from_secs(1);
+/// For how long the task's watcher may try first. It records the reason, but it may have to wait for the disk.
+const WATCHER_FIRST: Duration = Duration::from_millis(200);
+
+/// Milliseconds on the clock CLOCK_BOOTTIME.
+pub fn boot_ms() -> u64 {
+    let now = clock_gettime(ClockId::Boottime);
+    now.tv_sec.unsigned_abs() * 1000 + now.tv_nsec as u64 / 1_000_000
+}
+
+#[derive(Debug)]
+pub struct NodeLease {
+    path: PathBuf,
+    /// By `boot_ms`. 0: there is no lease.
+    since_ms: AtomicU64,
+}
+
+impl NodeLease {
+    /// `folder`: the runner's folder. Without a readable file of this boot, there is no lease.
+    pub(super) fn read(folder: &Path) -> Arc<NodeLease> {
+        let path = folder.join("lease");
+        let read = || fs::read_to_string(&path).ok()?.strip_prefix(&process::boot().ok()?)?.trim().parse().ok();
+        Arc::new(NodeLease { since_ms: AtomicU64::new(read().unwrap_or(0)), path })
+    }
+
+    pub(super) async fn renew(&self, since_ms: u64) {
+        self.since_ms.store(since_ms, Ordering::Relaxed);
+        let path = self.path.clone();
+        let write = move || process::replace_unsynced(&path, format!("{} {since_ms}\n", process::boot()?).as_bytes(), 0o600);
+        if let Err(error) = helpers::unblock(write).await {
+            log::warn!("cannot record the lease, so the next runner may end tasks early: {error}");
+        }
+    }
+
+    fn left(&self, lease: Lease) -> Duration {
+        match self.since_ms.load(Ordering::Relaxed) {
+            0 => Duration::ZERO,
+            since_ms => Duration::from_millis(since_ms.saturating_add(lease.killed_after_ms()).saturating_sub(boot_ms())),
+        }
+    }
+
+    /// # Errors
+    /// The task needs a lease, and has none.
+    pub(super) fn check(&self, spec: &ServiceSpec) -> Result<(), String> {
+        if Lease::of(spec).is_some_and(|lease| self.left(lease).is_zero()) { Err(LAPSED.into()) } else { Ok(()) }
+    }
+
+    /// Kills the task when its lease is over. The future never ends. `stop` asks the task's watcher to kill it for this reason.
+    pub(super) fn enforce<F: Fn(String)>(self: &Arc<Self>, task: &TaskFile, stop: F) -> impl Future<Output = ()> + use<F> {
+        let leased = Lease::of(&task.order.spec).map(|lease| (lease, self.clone(), task.process()));
+        async move {
+            if let Some((lease, held, process)) = leased {
+                while !held.left(lease).is_zero() {
+                    Timer::after(held.left(lease).min(LOOK_EVERY)).await;
+                }
+                loop {
+                    stop(LAPSED.into());
+                    Timer::after(WATCHER_FIRST).await;
+                    // Errors may pass, for example if no file descriptor is free.
+                    if process.hold().and_then(|first| first.map_or(Ok(()), |first| first.signal(SIGKILL).map(drop))).is_ok() {
+                        break;
+                    }
+                }
+            }
+            std::future::pending().await
+        }
+    }
+}
