@@ -24,6 +24,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         volumes: vec![],
         link_ports: Default::default(),
         drains: false,
+        sizes: Default::default(),
     }
 }
 

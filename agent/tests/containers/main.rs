@@ -4,6 +4,7 @@
 mod address;
 #[path = "../common/mod.rs"]
 mod common;
+mod device;
 mod files;
 mod health;
 mod inside;
@@ -11,6 +12,7 @@ mod network;
 mod rig;
 mod rootless;
 mod runners;
+mod sizes;
 
 use agent::model::task::Exit;
 use rig::{Ground, HOST, busybox, order, port, shell};

@@ -7,6 +7,8 @@ mod killed;
 mod lost;
 mod options;
 mod postgres;
+mod restored;
+mod sizes;
 #[path = "../live_services/tasks.rs"]
 #[allow(dead_code, reason = "this test needs only a part of it")]
 mod tasks;

@@ -1,18 +1,20 @@
-//! What cluster.js says about the copies of a project's volumes. Without it, each volume is copied to another node every night.
+//! What cluster.js says about a project's volumes and their copies. Without it, each volume is copied to another node every night.
 
 use super::{
     limits::{
         COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
-        RESTORE_AFTER_MS_MIN, VOLUMES_MAX,
+        RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX,
     },
-    secret::is_secret_name,
+    secret::{SecretValue, is_secret_name},
     units::{duration, size},
 };
 use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-const DAY_MS: u64 = 24 * 3_600_000;
+/// The name of the cluster's own backup in its folder of the bucket.
+pub const FILE: &str = "cluster.age";
+pub const DAY_MS: u64 = 24 * 3_600_000;
 /// Each repository in a bucket has the bucket's description, so its texts must be short.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
@@ -31,6 +33,10 @@ pub struct Backups {
     /// How long copies are kept at least; `None`: `limits::COPIES_KEPT_MS`.
     #[n(7)]
     pub keep_ms: Option<u64>,
+    /// The most bytes that volumes may take, by their names.
+    #[n(11)]
+    #[cbor(default)]
+    pub sizes: BTreeMap<String, u64>,
 }
 
 /// How one volume is copied.
@@ -73,6 +79,15 @@ pub struct Bucket {
     pub key: String,
 }
 
+/// The cluster's own backup, which a driver still has to encrypt.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct PlainBackup {
+    /// The value of the secret `secret::BACKUP_KEY`.
+    pub key: SecretValue,
+    /// An encoded `ClusterBackup`.
+    pub content: SecretValue,
+}
+
 impl Backups {
     pub fn of(&self, volume: &str) -> &Backup {
         self.volumes.get(volume).unwrap_or(&NIGHTLY)
@@ -85,8 +100,11 @@ impl Backups {
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
     pub fn check(&self) -> Result<(), String> {
-        if self.volumes.len() > VOLUMES_MAX {
+        if self.volumes.len().max(self.sizes.len()) > VOLUMES_MAX {
             return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
+        }
+        if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
+            return Err(format!("`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)));
         }
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
             return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));

@@ -39,6 +39,9 @@ pub const SNAPSHOT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data that nodes and the plan
 /// add has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
+/// The cluster's own backup: a snapshot, and what its encryption adds. It travels in pieces.
+pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
+pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
 pub const RAFT_MESSAGE_BYTES_MAX: usize = 448 * 1024;
 
@@ -251,6 +254,9 @@ pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Volumes of all projects.
 pub const VOLUMES_MAX: usize = 256;
+/// The range of a volume's `size`. ext4 takes a third of the smallest one for itself, and has no files of 16 TiB.
+pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
+pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Folders with copies of volumes on all nodes together.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// Nodes that keep copies of the same volume. If a new copy goes to one more, the oldest copies are deleted.

@@ -445,8 +445,9 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         restore_after_ms: Some(60_000),
     };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
+    let sizes = [("data".into(), 1 << 30)].into();
     let backups =
-        Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20), keep_ms: Some(1 << 30) }));
+        Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20), keep_ms: Some(1 << 30), sizes }));
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration { services, keys: texts("colour"), settings, backups };
     Command::Declare { version: 7, declaration: Box::new(declaration) }

@@ -1,6 +1,6 @@
 //! A project's script: its modules by version, their declaration, and the error of the last run.
 
-use super::{State, apply::Outcome, events::bounded, projects::no_project, services};
+use super::{State, apply::Outcome, events::bounded, projects::no_project, restore::UNKNOWN_DIGEST, services};
 use crate::model::{
     codec,
     digest::Digest,
@@ -82,12 +82,15 @@ impl State {
         }
         let digest = digest(&declaration);
         let (first, new_modules) = (script.applied == 0, script.applied != version);
-        let repeated = !new_modules && script.digest == digest;
+        let repeated = !new_modules && (script.digest == digest || (script.digest == UNKNOWN_DIGEST && self.origin.is_some()));
         if !repeated && let Err(why) = self.check_declaration(project, &declaration) {
             return Outcome::refused("invalid", why);
         }
         if let Some(script) = self.script_mut(project) {
             script.error.clear();
+            if repeated {
+                script.digest = digest;
+            }
         }
         if repeated {
             return Outcome::Done;
@@ -117,11 +120,13 @@ impl State {
                 self.kv_put(project, index, key.clone(), value.clone().into_bytes());
             }
         }
+        let sizes = self.volume_sizes();
         if let Some(script) = self.script_mut(project) {
             (script.images, script.backups) = (images, declaration.backups);
             script.keys = declaration.keys;
             (script.applied, script.digest) = (version, digest);
         }
+        self.replace_resized(&sizes);
         self.event(
             "script.reloaded",
             project.name(),

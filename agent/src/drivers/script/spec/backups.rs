@@ -26,16 +26,18 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
         if !is_name(name) {
             return Err(format!("`{}` is no name of a volume", cut(name)));
         }
-        backups.volumes.insert(name.clone(), volume(options).map_err(|why| format!("volume `{name}`: {why}"))?);
+        let named = |why| format!("volume `{name}`: {why}");
+        let fields = Fields::of(options, "", &["backup", "size", "on_loss"], &["disk"]).map_err(named)?;
+        backups.volumes.insert(name.clone(), volume(&fields).map_err(named)?);
+        backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
     }
     backups.volumes.retain(|_, backup| *backup != NIGHTLY);
     backups.check()?;
     Ok((backups != Backups::default()).then(|| Box::new(backups)))
 }
 
-fn volume(options: &Value) -> Result<Backup, String> {
-    let fields = Fields::of(options, "", &["backup", "on_loss"], &["size", "disk"])?;
-    Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(&fields)? })
+fn volume(fields: &Fields) -> Result<Backup, String> {
+    Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
 }
 
 /// `None`: "wait".
@@ -102,7 +104,9 @@ mod tests {
         let volume = |options| json!({ "volumes": { "data": options } });
         let backups = |options| json!({ "backups": options });
         for (declared, expected) in [
-            (volume(json!({ "size": "1GiB" })), "volume `data`: `size` is not available yet"),
+            (volume(json!({ "disk": "1GiB" })), "volume `data`: `disk` is not available yet"),
+            (volume(json!({ "size": "1MiB" })), "`size` must be between 16 MiB and"),
+            (volume(json!({ "size": "large" })), "volume `data`: `size` must be a size like"),
             (volume(json!({ "on_loss": { "restore": "5s" } })), "`on_loss.restore` must be at least 20 s"),
             (volume(json!({ "on_loss": "restore" })), "`on_loss` must be \"wait\" or"),
             (volume(json!({ "on_loss": {} })), "`on_loss` must be \"wait\" or"),
