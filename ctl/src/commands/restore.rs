@@ -97,8 +97,13 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {
         let Some(copies) = newest(volume) else { continue };
-        let request =
-            v1::VolumeFromCopy { name: volume.name.clone(), node: node.id.clone(), repository: copies.repository, import: random() };
+        let request = v1::VolumeFromCopy {
+            name: volume.name.clone(),
+            node: node.id.clone(),
+            repository: copies.repository,
+            import: random(),
+            at_ms: None,
+        };
         client.write(Op::VolumeFromCopy(request)).await.map_err(|e| e.failure(CANNOT))?;
         progress.line(format!("{} gets the newest copy of volume {}", node.name, volume.name));
     }

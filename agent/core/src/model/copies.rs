@@ -59,6 +59,33 @@ pub struct Repository {
     /// reads the repository, and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
+    /// Copies before the newest one, the oldest first. If there are too many, some are missing here.
+    #[n(18)]
+    #[cbor(default)]
+    pub earlier: Vec<EarlierCopy>,
+}
+
+/// A copy in few bytes, because the state lists many of them.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct EarlierCopy {
+    /// See [`CopyRecord::at_ms`].
+    #[n(0)]
+    pub at_ms: u64,
+    /// The first 16 hexadecimal digits of the snapshot's id.
+    #[n(1)]
+    id: u64,
+}
+
+impl EarlierCopy {
+    /// `None`: the id of its snapshot is not hexadecimal.
+    pub fn of(copy: &CopyRecord) -> Option<EarlierCopy> {
+        Some(EarlierCopy { at_ms: copy.at_ms, id: u64::from_str_radix(copy.snapshot.get(..16)?, 16).ok()? })
+    }
+
+    /// The beginning of the snapshot's id.
+    pub fn snapshot(&self) -> String {
+        format!("{:016x}", self.id)
+    }
 }
 
 /// Who has the files of a repository.
@@ -88,6 +115,7 @@ impl Repository {
             made_ms,
             is_over: false,
             origin: None,
+            earlier: Vec::new(),
         }
     }
 
@@ -104,6 +132,13 @@ impl Repository {
         let Keeper::Bucket(bucket) = &self.keeper else { return None };
         let cluster = self.origin.unwrap_or(cluster);
         Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
+    }
+
+    /// The snapshot of the copy with this time, or of the newest copy. Its id may be shortened.
+    pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
+        let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
+        let earlier = || self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
+        newest.map(|copy| copy.snapshot.clone()).or_else(earlier)
     }
 
     /// The time of the newest copy.
@@ -219,6 +254,14 @@ pub struct CopySource {
     /// The number of the volume whose place the new one takes. 0: none.
     #[n(2)]
     pub replaces: u64,
+    /// If `on_loss` has begun the restore: the numbers of all its new volumes, which get their names together. Empty: a person has.
+    #[n(7)]
+    #[cbor(default)]
+    pub together: Vec<u64>,
+    /// The volume has all data, and waits for the others in `together`.
+    #[n(8)]
+    #[cbor(default)]
+    pub is_filled: bool,
 }
 
 /// Work on a volume and its repository, which may be on two nodes.

@@ -63,7 +63,10 @@ fn the_copies_of_the_old_cluster_are_only_read() {
         all.map(|folder| folder.path).collect::<Vec<_>>()
     };
     let mut cluster = restored();
-    assert_eq!(cluster.apply(Command::Volume(FromCopy { name: "data".into(), node: NEW, repository: 2, import: 7 })), Outcome::Done);
+    assert_eq!(
+        cluster.apply(Command::Volume(FromCopy { name: "data".into(), node: NEW, repository: 2, import: 7, at_ms: None })),
+        Outcome::Done
+    );
     cluster.apply(Command::Volume(Filled(3)));
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.state.given_up_volumes().count()), (Some(NEW), 0));
     cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));

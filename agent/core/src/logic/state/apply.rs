@@ -312,6 +312,7 @@ impl State {
             (_, NodeState::Draining) => self.event("node.draining", &name, reason),
             (_, NodeState::Joining) => {}
         }
+        self.check_losses();
         self.count_awaited_nodes(u32::MAX);
         self.update_service_health();
         Outcome::Done
