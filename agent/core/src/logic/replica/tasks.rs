@@ -234,8 +234,9 @@ impl Replica {
         if !needs_orders && !self.tasks.supervisor.has_work() {
             return None;
         }
-        let unreported = self.tasks.supervisor.seen() != self.tasks.reported;
-        let unrecorded = self.knows_own_tasks() && !self.state.news_of(self.config.node, &self.tasks.supervisor.seen()).is_empty();
+        let seen = self.tasks.supervisor.seen();
+        let unreported = seen != self.tasks.reported;
+        let unrecorded = self.knows_own_tasks() && !self.state.news_of(self.config.node, &seen).is_empty();
         match (unreported, unrecorded || needs_orders) {
             (true, _) => Some(self.tasks.reported_at + NEWS_INTERVAL_MS),
             (false, true) => Some(self.tasks.reported_at + crate::model::limits::REPORT_INTERVAL_MS),
