@@ -33,9 +33,6 @@ pub struct Cloud {
     pub now: u64,
     /// Refused launches that have not created a machine since.
     pub refused: BTreeSet<OperationId>,
-    /// Launches that were refused first and carried out later, because a leader that has restarted asks again, and its requests arrive in
-    /// another order. The leader may record the refusal, and ends the machine when it sees it.
-    pub after_refusal: BTreeSet<OperationId>,
     refuses_until: u64,
     /// Machines that are missing from the provider's list, and until when.
     unlisted: BTreeMap<String, u64>,
@@ -76,8 +73,8 @@ impl Cloud {
         let refuses = !self.by_operation.contains_key(&operation) && (full || self.now < self.refuses_until);
         if refuses {
             self.refused.insert(operation);
-        } else if self.refused.remove(&operation) {
-            self.after_refusal.insert(operation);
+        } else {
+            self.refused.remove(&operation);
         }
         refuses
     }

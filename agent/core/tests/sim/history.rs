@@ -116,6 +116,7 @@ pub fn settle(world: &mut World) {
         }
         world.watch_hanging();
         world.give_up_lost_data();
+        world.upgrade_named_nodes();
         let missing = world.missing();
         calm = if missing.is_none() { calm + 1 } else { 0 };
         if calm == 2 {

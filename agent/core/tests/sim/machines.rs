@@ -188,7 +188,7 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
 /// Checks that a machine has really ended if its record says so.
 fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
     let lives = |id: &String| cloud.instances[id].state != InstanceState::Terminated;
-    let id = cloud.by_operation.get(&operation).map(|(id, _)| id).filter(|id| lives(id) && !cloud.after_refusal.contains(&operation));
+    let id = cloud.by_operation.get(&operation).map(|(id, _)| id).filter(|id| lives(id));
     assert!(id.is_none(), "violation: {id:?} is recorded as {}, but still runs", state.as_str());
 }
 

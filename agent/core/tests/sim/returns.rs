@@ -150,7 +150,7 @@ fn write(world: &mut World, number: u8) -> bool {
 }
 
 /// Whether a problem in the status of this machine contains the words.
-fn names(world: &mut World, host: usize, words: &str) -> bool {
+pub fn names(world: &mut World, host: usize, words: &str) -> bool {
     match world.ask(Some(host), Request::Read { stale: true, query: Query::Status }, ANSWER_MS) {
         Some(Answer::Read { view: View::Status(status), .. }) => status.problems.iter().any(|problem| problem.contains(words)),
         _ => false,

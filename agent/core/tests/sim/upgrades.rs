@@ -4,11 +4,16 @@
 use crate::{
     counts::Count,
     node::Trial,
+    returns::names,
     world::{Event, World},
 };
-use disco_core::model::{
-    command::{KINDS_BEFORE_CEILING, KINDS_KNOWN},
-    io::Input,
+use disco_core::{
+    logic::state::State,
+    model::{
+        command::{KINDS_BEFORE_CEILING, KINDS_KNOWN},
+        io::Input,
+        node::{NodeRecord, NodeState},
+    },
 };
 
 /// The time between the end of one program and the start of the next.
@@ -60,10 +65,29 @@ impl World {
         self.input(host, Input::Confirmed);
     }
 
-    /// The reason why the cluster is not at rest, if every node runs the newer build but the upgrade is not finished.
+    /// A person upgrades the nodes that have missed an upgrade, but only those that the status names.
+    pub fn upgrade_named_nodes(&mut self) {
+        let Some(node) = self.leader().and_then(|leader| outdated(self.replica(leader)?.state())) else { return };
+        let (words, host) = (format!("node {} runs an older program", node.name), self.host_of(node.id));
+        if let (Some(leader), Some(host)) = (self.leader(), host)
+            && names(self, leader, &words)
+        {
+            self.upgrade(host);
+        }
+    }
+
+    /// The reason why the cluster is not at rest, if a node has missed an upgrade, or if every node runs the newer build but the upgrade
+    /// is not finished.
     pub fn missing_upgrade(&self, leader: usize) -> Option<String> {
         let state = self.replica(leader)?.state();
+        if let Some(node) = outdated(state) {
+            return Some(format!("node {} has missed the upgrade", node.id));
+        }
         let all_new = state.nodes.values().all(|node| node.commands_known == KINDS_KNOWN);
         (all_new && state.kinds_allowed() < KINDS_KNOWN).then(|| "every node runs the newer build, but the upgrade is not finished".into())
     }
+}
+
+fn outdated(state: &State) -> Option<&NodeRecord> {
+    state.nodes.values().find(|node| node.state != NodeState::Lost && node.commands_known < state.kinds_allowed())
 }

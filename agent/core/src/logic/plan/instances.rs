@@ -69,9 +69,10 @@ fn is_settled(input: &PlanInput, instance: &InstanceRecord) -> bool {
     instance.desired == InstanceDesired::Terminated && !launching && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS
 }
 
-/// Whether the launch may be repeated. If it is too old, the provider may not recognize the repeated call as the same launch.
+/// Whether the launch may be repeated. If it is too old, the provider may not recognize the repeated call as the same launch. The first
+/// call is always safe, even if a clock has jumped since the decision.
 pub(super) fn may_repeat(input: &PlanInput, instance: &InstanceRecord) -> bool {
-    instance.launched_ms + LAUNCH_RETRY_MAX_MS > input.stamp_ms()
+    instance.launched_ms + LAUNCH_RETRY_MAX_MS > input.stamp_ms() || input.observed.launches.is_new(instance.operation)
 }
 
 fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions: &mut Vec<Decision>) {
@@ -82,9 +83,10 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
         }
     };
     let Some(id) = instance.id.clone() else {
-        // The provider has answered already, and the machine's id is being written to the log.
-        let named = input.observed.found(operation).is_some_and(|found| found.id.is_some());
-        if instance.desired != InstanceDesired::Terminated && may_repeat(input, instance) && !named && !input.state.destroying {
+        // The provider has answered already, and the machine's id or the refusal is being written to the log.
+        let answered =
+            input.observed.found(operation).is_some_and(|found| found.id.is_some() || found.state == Some(InstanceState::Failed));
+        if instance.desired != InstanceDesired::Terminated && may_repeat(input, instance) && !answered && !input.state.destroying {
             call(Call::Launch(operation));
         }
         return;

@@ -13,7 +13,7 @@
 //!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
-use super::{Call, CallKey, Decision, PlanInput, machines, score};
+use super::{Call, CallKey, Decision, PlanInput, machines, score, upgrade};
 use crate::{
     logic::raft::Change,
     model::{
@@ -107,9 +107,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     for node in input.state.nodes.values() {
         let preference = request.filter(|(id, _)| *id == node.id).map(|(_, role)| role).or(node.preference);
         let admitted = node.admitted == Role::Manager || preference == Some(Role::Manager);
-        // A node whose build does not know these kinds of commands could not read the log.
-        let outdated = node.commands_known < input.state.kinds_in_use.max(input.state.kinds_allowed());
-        if !admitted || outdated || input.state.is_leaving(node) {
+        if !admitted || upgrade::is_outdated(input.state, node) || input.state.is_leaving(node) {
             continue;
         }
         let steps_down = node.id == input.me && leader_goes;

@@ -14,6 +14,7 @@ mod dns_records;
 mod images;
 mod instances;
 mod joiners;
+mod launches;
 mod liveness;
 mod machines;
 mod members;
@@ -210,6 +211,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.push(Problem::new(format!("node {} lost", node.name), format!("node {} is lost: {}{stays}", node.name, node.reason)));
     }
     reach::problems(input, &mut problems);
+    upgrade::problems(input, &mut problems);
     instances::problems(input, &mut problems);
     problems.extend(address::problem(input));
     problems.extend(minimum::problem(input).map(|text| Problem::new("min_nodes", text)));

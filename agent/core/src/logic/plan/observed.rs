@@ -5,7 +5,7 @@
 
 use crate::{
     logic::{
-        plan::{attachment::Attachment, dns_records::DnsRecords, reached::Reach, tries::Tries},
+        plan::{attachment::Attachment, dns_records::DnsRecords, launches::Launches, reached::Reach, tries::Tries},
         state::State,
     },
     model::{
@@ -124,6 +124,7 @@ pub struct Observed {
     strays: Vec<(OperationId, String)>,
     /// Such instances in the provider's newest answer, including those that are already being ended.
     unaccounted: Vec<OperationId>,
+    pub launches: Launches,
     refusals: Refusals,
     claims: BTreeMap<NodeId, Claim>,
     round_trips: BTreeMap<NodeId, u32>,
@@ -254,8 +255,10 @@ impl Observed {
 
     pub fn begin(&mut self, key: CallKey, now: u64) -> u64 {
         self.under_way.retain(|key, (_, since)| *since + key.forgotten_after_ms() > now);
-        if let CallKey::Terminate(operation) = key {
-            self.strays.retain(|(stray, _)| *stray != operation);
+        match key {
+            CallKey::Launch(operation) => self.launches.called(operation),
+            CallKey::Terminate(operation) => self.strays.retain(|(stray, _)| *stray != operation),
+            _ => {}
         }
         self.next_call += 1;
         self.under_way.insert(key, (self.next_call, now));
@@ -370,6 +373,7 @@ impl Observed {
         self.heard.retain(|node, _| state.nodes.contains_key(node));
         self.unreachable.retain(|node| state.nodes.contains_key(node));
         self.reach.watch(state);
+        self.launches.watch(state);
         let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
         self.enlisted.retain(has_seat);
         self.discharged.retain(has_seat);

@@ -13,6 +13,7 @@ use crate::{
     model::{
         command::Command,
         node::{NodeRecord, NodeState},
+        notice::Problem,
     },
 };
 
@@ -45,6 +46,20 @@ pub fn kinds_to_allow(input: &PlanInput) -> Result<u32, String> {
         Some(old) => Err(format!("node {} still runs an older program: upgrade it first, or remove it with `disco node rm`", old.name)),
         None if input.membership.pending => Err("the set of managers is changing; try again in a moment".into()),
         None => Ok(newest),
+    }
+}
+
+/// Whether the node's program could not read the log.
+pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
+    node.commands_known < state.kinds_in_use.max(state.kinds_allowed())
+}
+
+/// The nodes that have missed an upgrade, for example because they were lost when it was finished.
+pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
+    for node in input.state.nodes.values().filter(|node| input.is_alive(node) && is_outdated(input.state, node)) {
+        let name = &node.name;
+        let text = format!("node {name} runs an older program than the cluster, so it cannot be a manager: run `disco upgrade`");
+        problems.push(Problem::new(format!("program of {name}"), text));
     }
 }
 

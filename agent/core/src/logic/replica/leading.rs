@@ -8,15 +8,13 @@ use crate::{
     logic::{
         notices::Notices,
         plan::{self, Call, CallKey, Decision, Known, Observed, PlanInput},
-        token,
     },
     model::{
         command::Command,
-        ids::{MemberId, NodeId, OperationId},
+        ids::{MemberId, NodeId},
         instance::{InstanceDesired, InstanceState},
         io::{Effect, Level, Provided, ProviderCall},
         node::{NodeRecord, NodeState, TaskUsers},
-        query::LaunchRequest,
         volume::VolumeChange,
     },
 };
@@ -201,11 +199,14 @@ impl Replica {
                 false
             }
             Decision::Propose(command) => {
-                let kind = command.kind();
+                let (kind, is_launch) = (command.kind(), matches!(command, Command::Launch { .. }));
                 match self.propose(None, None, command) {
                     Ok((_, index)) => {
                         if let Some(leading) = &mut self.leading {
                             leading.holds_plan_until(index);
+                            if is_launch {
+                                leading.observed.launches.proposed(index);
+                            }
                         }
                         true
                     }
@@ -293,23 +294,6 @@ impl Replica {
         (term << 32) | (id & 0xffff_ffff)
     }
 
-    fn launch_request(&self, operation: OperationId) -> Option<LaunchRequest> {
-        let instance = self.state.instances.get(&operation)?;
-        let keyring = self.config.keyring.as_ref()?;
-        let ready = self.state.nodes.values().filter(|n| n.member.is_some() && n.state == NodeState::Ready && n.id != self.config.node);
-        let mut seeds = vec![self.config.address.clone()];
-        seeds.extend(ready.map(|n| n.address.clone()));
-        Some(LaunchRequest {
-            operation,
-            ordinal: instance.ordinal,
-            cluster_name: self.state.name.clone(),
-            ca: self.state.ca.clone(),
-            token: token::launch_token(keyring, &self.state.ca, operation),
-            seeds,
-            parameters: instance.parameters.clone(),
-        })
-    }
-
     fn known_instances(&self) -> Vec<Known> {
         let Some(leading) = &self.leading else { return Vec::new() };
         let was_heard = |node: NodeId| {
@@ -367,10 +351,12 @@ impl Replica {
                 if let CallKey::Launch(operation) | CallKey::Start(operation) | CallKey::Stop(operation) | CallKey::Terminate(operation) =
                     key
                 {
+                    let is_last_call = observed.launches.is_last_call(operation, began, observed.since);
                     let found = observed.find(operation);
                     found.problem = why.clone();
                     match key {
-                        CallKey::Launch(_) if final_ => {
+                        CallKey::Launch(_) if !final_ => observed.launches.unanswered(operation, now),
+                        CallKey::Launch(_) if is_last_call => {
                             found.state = Some(InstanceState::Failed);
                             observed.launch_refused(why.clone(), began, now);
                         }

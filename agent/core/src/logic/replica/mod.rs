@@ -7,7 +7,7 @@
 //! - `propose.rs`: commands become log entries
 //! - `joining.rs`: joins by token
 //! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leading.rs`: what only a leader does
+//! - `leading.rs`, `launch.rs`: what only a leader does; its request for a machine
 //! - `reports.rs`: reports from other nodes
 //! - `contact.rs`: reports of a node that receives no messages from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
@@ -33,6 +33,7 @@ mod doubled;
 mod hidden;
 mod images;
 mod joining;
+mod launch;
 mod leading;
 mod moved;
 mod notify;

@@ -1,0 +1,83 @@
+//! Remembers which calls for a launch may still be on their way to the provider.
+//!
+//! The provider may refuse one call for a launch and carry out another one. If the refusal ended the launch, that machine would have no
+//! record, and the cluster could exceed `max_nodes`. So while such a call may exist, the leader repeats the launch after a refusal.
+
+use crate::{logic::state::State, model::ids::OperationId};
+use std::collections::BTreeMap;
+
+/// The provider's driver repeats a request for at most this long.
+const CALL_ARRIVES_WITHIN_MS: u64 = 30_000;
+
+/// The launches by their log index. A launch of an earlier leader is missing until a call for it fails.
+#[derive(Clone, Debug, Default)]
+pub struct Launches(BTreeMap<u64, Calls>);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Calls {
+    None,
+    /// This leader has made all calls, and each has got a definite answer or is under way.
+    Known,
+    /// The result of a call is unknown since this time.
+    Unanswered(u64),
+}
+
+impl Launches {
+    /// This leader has proposed a launch at this log index.
+    pub fn proposed(&mut self, index: u64) {
+        self.0.insert(index, Calls::None);
+    }
+
+    pub(super) fn called(&mut self, operation: OperationId) {
+        if self.is_new(operation) {
+            self.0.insert(operation.index, Calls::Known);
+        }
+    }
+
+    /// A call has ended without a definite answer.
+    pub fn unanswered(&mut self, operation: OperationId, now: u64) {
+        self.0.insert(operation.index, Calls::Unanswered(now));
+    }
+
+    /// Whether no leader has called the provider for this launch yet.
+    pub(super) fn is_new(&self, operation: OperationId) -> bool {
+        self.0.get(&operation.index) == Some(&Calls::None)
+    }
+
+    /// Whether all other calls for this launch had reached the provider when a call began. `leads_since`: when this node became the leader.
+    pub fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
+        match self.0.get(&operation.index) {
+            Some(Calls::None | Calls::Known) => true,
+            Some(Calls::Unanswered(at)) => at + CALL_ARRIVES_WITHIN_MS <= began,
+            None => leads_since + CALL_ARRIVES_WITHIN_MS <= began,
+        }
+    }
+
+    /// Forgets the launches that have a machine, or have ended.
+    pub(super) fn watch(&mut self, state: &State) {
+        self.0.retain(|index, _| state.instances.values().any(|i| i.operation.index == *index && i.id.is_none() && !i.ended()));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::ids::ClusterId;
+
+    #[test]
+    fn a_refusal_ends_a_launch_only_if_no_other_call_may_still_arrive() {
+        let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
+        let mut launches = Launches::default();
+        assert!(!launches.is_new(operation), "an earlier leader may have called");
+        assert!(!launches.is_last_call(operation, 30_999, 1_000));
+        assert!(launches.is_last_call(operation, 31_000, 1_000));
+        launches.proposed(7);
+        assert!(launches.is_new(operation));
+        launches.called(operation);
+        assert!(!launches.is_new(operation) && launches.is_last_call(operation, 1_000, 1_000));
+        launches.unanswered(operation, 5_000);
+        launches.called(operation);
+        assert!(!launches.is_last_call(operation, 34_999, 1_000));
+        assert!(launches.is_last_call(operation, 35_000, 1_000));
+    }
+}
