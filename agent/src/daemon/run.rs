@@ -123,6 +123,10 @@ enum RunError {
     Ended(String),
 }
 
+/// The way out if the data dir is damaged.
+const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, and let \
+                          it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
+
 impl RunError {
     fn hint(&self) -> Option<String> {
         match self {
@@ -131,18 +135,18 @@ impl RunError {
             RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
             RunError::Origin(OriginError::Store(StoreError::Unexpected { .. }))
             | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
-                Some("restore identity.toml from a copy, or give this node another --data-dir".into())
+                Some(format!("put this node's identity.toml back. Or {JOIN_AGAIN}"))
             }
             RunError::Join(JoinError::Refused { .. } | JoinError::OtherCluster { .. }) => {
                 Some("make a new token with `disco token create` and set it as `token`".into())
             }
-            RunError::Store(StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. })
-            | RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
+            RunError::Store(StoreError::Corrupt { .. } | StoreError::Missing { .. } | StoreError::Foreign { .. }) => {
+                Some(format!("do not use an older copy of the store: the cluster could lose writes. Instead, {JOIN_AGAIN}"))
+            }
+            RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
-            | RunError::Mixed { .. } => {
-                Some("restore the file from a copy. If there is no copy, remove this node with `disco node rm`, and let it join again with an empty data dir".into())
-            }
+            | RunError::Mixed { .. } => Some(format!("put a copy of this one file back. Or {JOIN_AGAIN}")),
             _ => None,
         }
     }

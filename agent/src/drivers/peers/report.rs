@@ -138,12 +138,16 @@ impl Peers {
 }
 
 async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Status> {
-    let mut client = peers.channel_to(visit).peer_client();
-    let reply = client.report(to_proto::report(report)).await?.into_inner();
+    let channel = peers.channel_to(visit);
+    let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
     if let Some(node) = visit.way.node {
         let mut log: LogFacts = from_proto::records("log", &reply.log)?;
         // An older build says nothing about its log. Only a leader names both the leader and the managers.
-        log.leads |= !reply.leader.is_empty() && !reply.managers.is_empty();
+        let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
+        log.leads |= leads;
+        if leads {
+            peers.offer_callbacks(report.node, node, &channel, &reply);
+        }
         peers.0.replica.report(Input::LogSeen(node, log));
     }
     answered(reply)
