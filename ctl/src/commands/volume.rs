@@ -76,7 +76,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
     }
     let mut found = Vec::new();
     for copies in &volume.copies {
-        let ask = v1::VolumeAsk { name: volume.name.clone(), number: copies.repository, work: "password".into(), node: String::new() };
+        let ask = v1::VolumeAsk { name: volume.name.clone(), number: copies.repository, work: "password".into(), ..Default::default() };
         let (_input, inputs) = async_channel::bounded(1);
         let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(what.as_str()))?;
         match replies.message().await {
@@ -104,7 +104,7 @@ async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failu
 }
 
 async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::VolumeData, Failure> {
-    let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), node: String::new() };
+    let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), ..Default::default() };
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
     let failed = "its node does not say how much data it has";
@@ -126,12 +126,18 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     // The cluster never deletes a folder of a node.
     let stays = volume.name.starts_with('/');
-    let then = if stays { "The folder stays" } else { "Its data is deleted after 7 days" };
+    // After `disco restore`, a volume that is not filled yet is on a node of the old cluster.
+    let has_data = status.nodes.iter().any(|node| node.id == volume.node);
+    let then = match (stays, has_data) {
+        (true, _) => "The folder stays",
+        (false, true) => "Its data is deleted after 7 days",
+        (false, false) => "The cluster forgets its copies, and no command brings it back",
+    };
     if !ask(session.out, yes, &format!("{then}. Give up {}?", screen::sentence(volume, &status))).await? {
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
-    let back = if stays { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
+    let back = if stays || !has_data { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 

@@ -60,6 +60,12 @@ impl Project {
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
         let shown = format!("`{}` ({id})", plain(&name));
         let found = Failure::negative(format!("{} of another cluster, {shown}", stranger.machines));
+        if self.backup.is_some() {
+            return Err(found.because("a restore needs new machines, and the services of that cluster must not run twice").hint(
+                "its machines may have newer data than the copies, so restore onto other machines if you can. Otherwise save the folders of \
+                 its volumes, then wipe or terminate the machines. To use that cluster again, run `disco bootstrap` in a new folder",
+            ));
+        }
         if name != own.name {
             return Err(found
                 .because(format!("client.js describes the cluster `{}`", own.name))

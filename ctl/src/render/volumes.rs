@@ -12,6 +12,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let users = if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
         let node = status.nodes.iter().find(|node| node.id == volume.node);
         let note = match node {
+            None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the copy", volume.name),
             None => "its node was removed".to_owned(),
             Some(node) if node.state == "lost" && newest(volume).is_some() => {
                 format!("{} is lost; `disco volume restore {}` goes on with the copy", node.name, volume.name)
@@ -91,6 +92,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
         lines.push(("path", data.path.clone()));
         lines.push(("data", if data.exists { amount(data) } else { "none: no task has used it yet".into() }));
     }
+    lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {
