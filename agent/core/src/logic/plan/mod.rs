@@ -14,6 +14,7 @@ mod dns_records;
 mod images;
 mod instances;
 mod joiners;
+mod launches;
 mod liveness;
 mod losses;
 mod machines;
@@ -214,6 +215,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
             .push(Problem::new(format!("node {} lost", node.name), format!("node {} is lost: {}{copy}{stays}", node.name, node.reason)));
     }
     reach::problems(input, &mut problems);
+    upgrade::problems(input, &mut problems);
     instances::problems(input, &mut problems);
     problems.extend(address::problem(input));
     problems.extend(minimum::problem(input).map(|text| Problem::new("min_nodes", text)));
