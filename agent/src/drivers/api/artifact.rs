@@ -7,7 +7,7 @@
 use super::{
     Api,
     activity::Work,
-    join::REFUSAL_DELAY,
+    services::join::REFUSAL_DELAY,
     throttle::{Throttle, source_of},
 };
 use crate::{

@@ -1,6 +1,6 @@
 //! The cluster's own backup: encrypts it for a person or for the bucket, and receives one for a restore.
 
-use super::{Api, logs::Replies, programs};
+use super::{Api, programs, tasks::logs::Replies};
 use crate::{
     drivers::{
         copies::bucket::BucketFiles,

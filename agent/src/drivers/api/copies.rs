@@ -2,7 +2,10 @@
 //!
 //! The data passes through the leader. So each node has to trust only managers, as for all other work on volumes.
 
-use super::{Api, exec, logs::Replies};
+use super::{
+    Api,
+    tasks::{exec, logs::Replies},
+};
 use crate::{
     drivers::{
         copies::{

@@ -2,7 +2,7 @@
 //!
 //! A worker knows only the managers. So a manager that lacks an image gets it from another node for the worker, and passes it on.
 
-use super::{Api, artifact::Sending, logs::Replies};
+use super::{Api, artifact::Sending, tasks::logs::Replies};
 use crate::{
     drivers::{
         artifacts,

@@ -4,31 +4,31 @@
 //! forwards the request to the leader.
 
 pub mod activity;
-mod admins;
 mod artifact;
 pub mod authorizer;
 pub mod backup;
 pub mod changes;
 pub mod copies;
-mod disco;
-mod exec;
 mod images;
-mod join;
-mod logs;
 mod newest;
-mod peer;
 mod programs;
 mod push;
-mod requests;
+mod services;
 mod settle;
+mod tasks;
 mod throttle;
-mod tunnel;
-pub mod unformed;
-mod usage;
 pub mod volumes;
 mod watch;
 
-use self::{activity::Activity, authorizer::Authorizer, changes::Changes, throttle::Throttle};
+pub use services::unformed;
+
+use self::{
+    activity::Activity,
+    authorizer::Authorizer,
+    changes::Changes,
+    services::{disco, join, peer},
+    throttle::Throttle,
+};
 use crate::{
     drivers::{
         artifacts::Artifacts,

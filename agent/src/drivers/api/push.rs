@@ -3,7 +3,7 @@
 //! The archive arrives at one manager, and the other managers copy the image from it. Only then the image's name enters the replicated
 //! state. So an image with a name survives the loss of a node, unless no other manager could copy it.
 
-use super::{Api, authorizer::denied, logs::Replies};
+use super::{Api, authorizer::denied, tasks::logs::Replies};
 use crate::{
     drivers::{
         images::{ImageName, NewImage},

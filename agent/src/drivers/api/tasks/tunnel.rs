@@ -1,12 +1,12 @@
 //! `disco forward`: carries a connection from a person's machine to a port of a task.
 
 use super::{
-    Api,
     exec::{Found, explain, find},
     logs::Replies,
 };
 use crate::{
     drivers::{
+        api::Api,
         peers::keeping,
         wire::refusal::{invalid, refuse},
     },
@@ -30,7 +30,7 @@ const PIECE: usize = 16 * 1024;
 ///
 /// # Errors
 /// No such task runs, its node cannot be reached, or it does not accept the connection.
-pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::TunnelPiece { task, ..start };
@@ -47,7 +47,7 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The task does not run here, or does not accept the connection.
-pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
+pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await
 }

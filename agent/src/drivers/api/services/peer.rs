@@ -5,9 +5,17 @@
 //! managers. So no node can make it a Raft member before it gets the first answer. That takes about a second, because a node reports once a
 //! second.
 
-use super::{Api, activity::Work, exec, images, logs, signing_error, tunnel, usage, volumes};
 use crate::{
-    drivers::wire::{from_proto, refusal, to_proto},
+    drivers::{
+        api::{
+            Api,
+            activity::Work,
+            images, signing_error,
+            tasks::{exec, logs, tunnel, usage},
+            volumes,
+        },
+        wire::{from_proto, refusal, to_proto},
+    },
     model::{
         authority::Authorities,
         codec,
@@ -115,7 +123,7 @@ impl Peer for PeerService {
             return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));
         }
         let requests = self.0.peers.callback_requests(from).map(|id| Ok(v1::CallbackRequest { id: id.to_vec() }));
-        let (api, (caller, _)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, _)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         Ok(Response::new(logs::while_allowed(Box::pin(requests), move || api.authorizer.node(&caller).map(drop))))
     }
 
@@ -123,7 +131,7 @@ impl Peer for PeerService {
 
     async fn task_logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::TaskLogsStream>, Status> {
         self.0.authorizer.manager(&request, "read logs")?;
-        let (api, (caller, wanted)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, wanted)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         let allowed = move || api.authorizer.manager(&caller, "read logs").map(drop);
         Ok(Response::new(logs::while_allowed(logs::here(&self.0, &wanted).await?, allowed)))
     }
@@ -157,7 +165,7 @@ impl Peer for PeerService {
 
     async fn node_volume(&self, request: Request<Streaming<v1::VolumeInput>>) -> Result<Response<Self::NodeVolumeStream>, Status> {
         self.0.authorizer.manager(&request, "see and fill volumes")?;
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         let allowed = move || api.authorizer.manager(&caller, "see and fill volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::here(&self.0, input).await?, allowed)))
     }
@@ -166,7 +174,7 @@ impl Peer for PeerService {
 
     async fn task_exec(&self, request: Request<Streaming<v1::ExecInput>>) -> Result<Response<Self::TaskExecStream>, Status> {
         self.0.authorizer.manager(&request, "run programs in tasks")?;
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         let allowed = move || api.authorizer.manager(&caller, "run programs in tasks").map(drop);
         Ok(Response::new(logs::while_allowed(exec::here(&self.0, input).await?, allowed)))
     }
@@ -175,7 +183,7 @@ impl Peer for PeerService {
 
     async fn task_tunnel(&self, request: Request<Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TaskTunnelStream>, Status> {
         self.0.authorizer.manager(&request, "connect to tasks")?;
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         let allowed = move || api.authorizer.manager(&caller, "connect to tasks").map(drop);
         Ok(Response::new(logs::while_allowed(tunnel::here(&self.0, input).await?, allowed)))
     }
@@ -199,7 +207,7 @@ impl Peer for PeerService {
 
     async fn image_file(&self, request: Request<v1::ImageFileRequest>) -> Result<Response<Self::ImageFileStream>, Status> {
         self.0.authorizer.node(&request)?;
-        let (api, (caller, wanted)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, wanted)) = (self.0.clone(), crate::drivers::api::split_caller(request));
         let allowed = move || api.authorizer.node(&caller).map(drop);
         Ok(Response::new(logs::while_allowed(images::file(&self.0, wanted).await?, allowed)))
     }
@@ -279,7 +287,7 @@ fn ask_leader(leader: NodeId, address: String) -> Response<v1::ReportReply> {
 }
 
 fn split_caller<T>(request: Request<Streaming<T>>) -> (Caller, Streaming<T>) {
-    let (request, stream) = super::split_caller(request);
+    let (request, stream) = crate::drivers::api::split_caller(request);
     (Caller { request, check_timer: async_io::Timer::after(CHECK_INTERVAL) }, stream)
 }
 

@@ -1,6 +1,6 @@
 //! How much memory and processor time each node and each task uses, and how many connections each link has.
 
-use super::Api;
+use crate::drivers::api::Api;
 use crate::drivers::{helpers, ingress, links::LinkFacts, machine, room, runner::wire::TaskUsage, wire::refusal::refuse};
 use futures_lite::FutureExt;
 use proto::v1;
@@ -14,7 +14,7 @@ const NODE_MAX: Duration = Duration::from_secs(3);
 ///
 /// # Errors
 /// This node does not know the other nodes of the cluster.
-pub(super) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
+pub async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
     let status = api.own_status().await?;
     let asked: Vec<_> = status
         .nodes
@@ -41,7 +41,7 @@ pub(super) async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status>
 
 /// # Errors
 /// The process that runs tasks does not answer.
-pub(super) async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
+pub async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let usage = api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let links = api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let folder = api.programs.data_dir().to_owned();

@@ -1,8 +1,9 @@
 //! `disco exec`: runs a program in the environment of a task, on the node of that task.
 
-use super::{Api, logs::Replies};
+use super::logs::Replies;
 use crate::{
     drivers::{
+        api::Api,
         runner::wire::{ExecInput, ExecOrder, ExecOutput, TerminalSize},
         wire::{
             from_proto,
@@ -28,7 +29,7 @@ pub type Outputs = Replies<v1::ExecOutput>;
 ///
 /// # Errors
 /// No such task runs, its node cannot be reached, or the program cannot run.
-pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
     let start = v1::ExecStart { task, ..start };
@@ -45,7 +46,7 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
 ///
 /// # Errors
 /// The program cannot run, or has failed. Then the message has the end of what it wrote to its standard error.
-pub(super) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
+pub async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
     const TOLD_BYTES_MAX: usize = 120;
     let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
     let (_open, rest) = async_channel::bounded(1);
@@ -74,7 +75,7 @@ pub(super) async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String
 }
 
 /// A running task and its node.
-pub(super) struct Found {
+pub struct Found {
     /// The task's name.
     pub task: String,
     pub node: NodeId,
@@ -84,7 +85,7 @@ pub(super) struct Found {
 }
 
 /// The error to return if a call to the task's node has failed. `unreachable`: as in [`Found`].
-pub(super) fn explain(unreachable: Option<String>, status: Status) -> Status {
+pub fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
         _ => status,
@@ -95,7 +96,7 @@ pub(super) fn explain(unreachable: Option<String>, status: Status) -> Status {
 ///
 /// # Errors
 /// The task does not run here, or the program cannot run.
-pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
+pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let start = start_of(&mut input).await?;
     run(api, start, input).await
 }
@@ -112,7 +113,7 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<v1::ExecStart,
 }
 
 /// `wanted` names a task or a service. For a service, this chooses its first running task, if possible a healthy one.
-pub(super) async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
+pub async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
     let running = tasks.filter(|(service, task)| (task.id == wanted || *service == wanted) && task.pid != 0);

@@ -1,8 +1,8 @@
 //! Issues certificates to administrators: the key is first added to the replicated list, then this node signs.
 
-use super::{Api, signing_error};
 use crate::{
     drivers::{
+        api::{Api, signing_error},
         pki,
         wall_clock::wall_ms,
         wire::{
@@ -25,7 +25,7 @@ impl Api {
     ///
     /// # Errors
     /// The caller is not allowed to issue certificates, the request is invalid, or the cluster cannot commit the entry.
-    pub(super) async fn issue_admin(&self, request: Request<v1::IssueAdminRequest>) -> Result<(String, Vec<u8>), Status> {
+    pub async fn issue_admin(&self, request: Request<v1::IssueAdminRequest>) -> Result<(String, Vec<u8>), Status> {
         let by = self.authorizer.issuer(&request, "issue administrators' certificates", self.node)?;
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;

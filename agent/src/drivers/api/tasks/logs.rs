@@ -4,9 +4,10 @@
 //! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, a line in the
 //! output says so: the other nodes' lines are still useful.
 
-use super::{Api, requests};
+use super::requests;
 use crate::{
     drivers::{
+        api::Api,
         task_logs::{
             Follower, Logs,
             lines::{Line, Reader, Wanted},
@@ -41,7 +42,7 @@ const AHEAD: usize = 16;
 ///
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
-pub(super) async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
+pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, Status> {
     let busy = || refuse("busy", "this node already serves as many log streams as it can; try again later");
     let follower = api.logs.follow().ok_or_else(busy)?;
     if request.requests {
@@ -121,7 +122,7 @@ impl Reading {
 ///
 /// # Errors
 /// The service does not exist, or the cluster did not say which nodes run its tasks.
-pub(super) async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
+pub async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
     let nodes = nodes_of(&api, &principal, &request).await?;
     let mut merge = Merge { api, principal, request, known: BTreeSet::new(), sources: Sources::default(), looked: Instant::now() };
     merge.open(nodes);
@@ -132,7 +133,7 @@ pub(super) async fn merged(api: Arc<Api>, principal: Principal, request: v1::Log
 }
 
 /// Ends the stream when its reader is no longer authorized. Checks this every `CHECK_INTERVAL`, even if no lines arrive.
-pub(super) fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() -> Result<(), Status> + Send + 'static) -> Replies<T> {
+pub fn while_allowed<T: 'static>(lines: Replies<T>, allowed: impl Fn() -> Result<(), Status> + Send + 'static) -> Replies<T> {
     let look = async_io::Timer::after(CHECK_INTERVAL);
     Box::pin(stream::unfold(Some((lines, allowed, look)), |reading| async move {
         let (mut lines, allowed, mut look) = reading?;

@@ -1,6 +1,12 @@
 //! The `Disco` service, for people. Most methods accept only administrators and managers. Some also accept deploy certificates.
 
-use super::{Api, activity::Work, backup, exec, logs, newest, push, tunnel, usage, volumes, watch};
+use crate::drivers::api::{
+    Api,
+    activity::Work,
+    backup, newest, push, split_caller,
+    tasks::{exec, logs, tunnel, usage},
+    volumes, watch,
+};
 use crate::{
     drivers::wire::{
         from_proto,
@@ -45,7 +51,7 @@ impl Disco for DiscoService {
             .changes
             .subscribe()
             .ok_or_else(|| refuse("busy", "this node already serves as many watchers as it can; use another node"))?;
-        let (caller, question) = super::split_caller(request);
+        let (caller, question) = split_caller(request);
         let stream = watch::stream(self.0.clone(), caller, question, changes);
         Ok(Response::new(Box::pin(stream)))
     }
@@ -97,7 +103,7 @@ impl Disco for DiscoService {
     async fn logs(&self, request: Request<v1::LogsRequest>) -> Result<Response<Self::LogsStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "read logs")?;
         self.0.activity.note(Work::Asked);
-        let (api, (caller, wanted)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, wanted)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "read logs").map(drop);
         Ok(Response::new(logs::while_allowed(logs::merged(self.0.clone(), principal, wanted).await?, allowed)))
     }
@@ -129,7 +135,7 @@ impl Disco for DiscoService {
     async fn push_image(&self, request: Request<tonic::Streaming<v1::ImagePiece>>) -> Result<Response<Self::PushImageStream>, Status> {
         let principal = self.0.authorizer.admin_manager_or_deployer(&request, "push images")?;
         self.0.activity.note(Work::Asked);
-        let (api, (caller, pieces)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, pieces)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_manager_or_deployer(&caller, "push images").map(drop);
         Ok(Response::new(logs::while_allowed(push::push(&self.0, principal, pieces).await?, allowed)))
     }
@@ -139,7 +145,7 @@ impl Disco for DiscoService {
     async fn volume(&self, request: Request<tonic::Streaming<v1::VolumeInput>>) -> Result<Response<Self::VolumeStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "see and fill volumes")?;
         self.0.activity.note(Work::Asked);
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "see and fill volumes").map(drop);
         Ok(Response::new(logs::while_allowed(volumes::anywhere(&self.0, principal, input).await?, allowed)))
     }
@@ -149,7 +155,7 @@ impl Disco for DiscoService {
     async fn exec(&self, request: Request<tonic::Streaming<v1::ExecInput>>) -> Result<Response<Self::ExecStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "run programs in tasks")?;
         self.0.activity.note(Work::Asked);
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "run programs in tasks").map(drop);
         Ok(Response::new(logs::while_allowed(exec::anywhere(&self.0, principal, input).await?, allowed)))
     }
@@ -159,7 +165,7 @@ impl Disco for DiscoService {
     async fn tunnel(&self, request: Request<tonic::Streaming<v1::TunnelPiece>>) -> Result<Response<Self::TunnelStream>, Status> {
         let principal = self.0.authorizer.admin_or_manager(&request, "connect to tasks")?;
         self.0.activity.note(Work::Asked);
-        let (api, (caller, input)) = (self.0.clone(), super::split_caller(request));
+        let (api, (caller, input)) = (self.0.clone(), split_caller(request));
         let allowed = move || api.authorizer.admin_or_manager(&caller, "connect to tasks").map(drop);
         Ok(Response::new(logs::while_allowed(tunnel::anywhere(&self.0, principal, input).await?, allowed)))
     }

@@ -1,8 +1,8 @@
 //! The newest requests of a public service's visitors on this node, for `disco logs --requests`.
 
-use super::Api;
 use crate::{
     drivers::{
+        api::Api,
         ingress::{Answered, Wanted},
         task_logs::Follower,
         wire::refusal::refuse,
@@ -16,11 +16,7 @@ use tonic::Status;
 
 /// # Errors
 /// `invalid`: the task has no number.
-pub(super) fn here(
-    api: &Arc<Api>,
-    request: &v1::LogsRequest,
-    follower: Follower,
-) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
+pub fn here(api: &Arc<Api>, request: &v1::LogsRequest, follower: Follower) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
     // A task is called `web.3` or `3`.
     let number = |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = match request.task.as_str() {

@@ -5,9 +5,9 @@
 //!
 //! The token is checked before any limit that all callers share. So callers with guessed tokens cannot block a node with a valid one.
 
-use super::{Api, activity::Work, signing_error, throttle::source_of};
 use crate::{
     drivers::{
+        api::{Api, activity::Work, signing_error, throttle::source_of},
         pki::{self, Purpose, TokenProof},
         wire::{
             refusal::{refuse, wrong_reply},
@@ -34,7 +34,7 @@ use tonic::{Code, Request, Response, Status};
 /// The secret of every valid token is at most this long.
 const SECRET_BYTES_MAX: usize = 256;
 /// A refusal is delayed by this time, plus a random part of up to the same length.
-pub(super) const REFUSAL_DELAY: Duration = Duration::from_millis(500);
+pub const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 pub struct JoinService(pub Arc<Api>);
 
@@ -86,7 +86,7 @@ impl Api {
 
     /// Parses a join request. The CSR must be signed by the key that it contains, and the node's id is derived from that
     /// key. `session` identifies the TLS connection for which the joining node signed the request.
-    pub(super) fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
+    pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
             None if request.token_secret.len() > SECRET_BYTES_MAX => {
@@ -136,7 +136,7 @@ impl Api {
     }
 
     /// The reply for a node that the replicated state has admitted.
-    pub(super) fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
+    pub fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
         let certificate = self.trust.certify(&admission).map_err(signing_error)?;
         Ok(v1::JoinReply {
             node: admission.node.to_string(),
