@@ -1,6 +1,6 @@
 //! Checks the rules for this repository's source code that a program can check.
 //!
-//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the README's code map.
+//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the code map.
 //! Each test lists everything that breaks its rule, so that one run shows all of it.
 
 mod circles;
@@ -260,9 +260,8 @@ fn there_are_no_todo_comments() {
 }
 
 #[test]
-fn the_code_map_in_the_readme_is_complete() {
-    let readme = fs::read_to_string(Path::new(ROOT).join("README.md")).expect("README.md is in the top folder");
-    let map = readme.split("## Code map").nth(1).expect("README.md has a section `Code map`");
+fn the_code_map_is_complete() {
+    let map = fs::read_to_string(Path::new(ROOT).join("docs/code-map.md")).expect("the page exists");
     let mut folders = Vec::new();
     for entry in fs::read_dir(ROOT).expect("the top can be listed").flatten() {
         let name = entry.file_name().to_string_lossy().into_owned();

@@ -1,4 +1,4 @@
-//! Layer 0 of the code map in README.md: the data types that all other code uses. They need no operating system and could be used without
+//! Layer 0 of docs/code-map.md: the data types that all other code uses. They need no operating system and could be used without
 //! std, because they depend only on `core`, `alloc`, `heapless` and `minicbor`.
 
 #![deny(clippy::disallowed_methods, clippy::disallowed_types)]
