@@ -116,8 +116,8 @@ fn a_worker_can_report_only_for_itself() {
             refused(disco.read(read()).await.map(drop));
             refused(disco.watch(read()).await.map(drop));
             refused(disco.issue_admin(v1::IssueAdminRequest::default()).await.map(drop));
-            refused(peer.enlist(v1::EnlistRequest { member: 77, keyring: keyring.clone() }).await.map(drop));
-            refused(peer.discharge(v1::DischargeRequest { member: 1 }).await.map(drop));
+            refused(peer.enlist(v1::AddMemberRequest { member: 77, keyring: keyring.clone() }).await.map(drop));
+            refused(peer.discharge(v1::RemoveMemberRequest { member: 1 }).await.map(drop));
             for principal in ["admin", "joiner", "node:0000000000000001"] {
                 refused(peer.forward(forward(principal)).await.map(drop));
             }
@@ -178,7 +178,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
         assert_refused(snapshot(vec![head(10), piece(9)]).await, Code::InvalidArgument, &["the snapshot ended after 9 of 10 bytes"]);
         assert_refused(snapshot(vec![]).await, Code::InvalidArgument, &["the stream with the snapshot is empty"]);
         snapshot(vec![head(10), piece(10)]).await.expect("the node accepts the message and drops it");
-        let enlist = v1::EnlistRequest { member: 5, keyring: random_bytes::<64>().to_vec() };
+        let enlist = v1::AddMemberRequest { member: 5, keyring: random_bytes::<64>().to_vec() };
         assert_refused(channel.peer_client().enlist(enlist).await, Code::InvalidArgument, &["keyring"]);
     });
     first.until_it_says("is not member");
@@ -264,7 +264,7 @@ async fn manager_is_known_at(channel: &proto::Channel) {
     let known = async {
         while channel
             .peer_client()
-            .enlist(v1::EnlistRequest { member: 9, keyring: vec![] })
+            .enlist(v1::AddMemberRequest { member: 9, keyring: vec![] })
             .await
             .err()
             .is_none_or(|status| !status.message().contains("keyring"))

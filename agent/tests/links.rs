@@ -327,8 +327,8 @@ fn a_worker_cannot_assign_seats_and_its_raft_messages_are_dropped() {
         here.peers.send(there.node, &address, SEAT, vec![b"vote for me".to_vec()], Clocks::default());
         assert!(matches!(here.heard().await, Input::Unreachable { .. }));
         let keyring = Keyring { ca_key: vec![1], join_key: vec![2], secrets_key: vec![3], epoch: 0, next: None };
-        here.peers.enlist(there.node, &address, SEAT, &keyring);
-        assert!(matches!(here.heard().await, Input::Enlisted { ok: false, member: SEAT, .. }));
+        here.peers.add_member(there.node, &address, SEAT, &keyring);
+        assert!(matches!(here.heard().await, Input::MemberAdded { ok: false, member: SEAT, .. }));
         here.peers.send_snapshot(there.node, &address, SEAT, vec![1], Arc::new(vec![2]));
         assert!(matches!(here.heard().await, Input::SnapshotSent { ok: false, .. }));
         assert!(there.inbox.try_next().is_none(), "a message of the worker reached the replica");

@@ -12,7 +12,7 @@ use agent::{
 };
 use serde_json::{Value, json};
 
-use crate::desk::{Desk, is_dead, memory, options, wait_until};
+use crate::session::{Session, is_dead, memory, options, wait_until};
 
 const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
 
@@ -23,7 +23,7 @@ fn host(source: &str) -> ScriptHost {
 /// The error message for a configure() that consists of these statements. They begin in line 3.
 fn configure_fails(statements: &str) -> String {
     let source = format!("export async function configure(cluster) {{\n  {statements}\n}}");
-    smol::block_on(host(&source).configure(&Desk::default())).expect_err(statements).in_words()
+    smol::block_on(host(&source).configure(&Session::default())).expect_err(statements).in_words()
 }
 
 #[test]
@@ -48,8 +48,8 @@ fn configure_only_collects_declarations() {
           stopped.stop();
         }
     "#;
-    let desk = Desk::default();
-    let (name, declared) = smol::block_on(host(source).configure(&desk)).expect("the script succeeds");
+    let session = Session::default();
+    let (name, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(name, "c");
     let web = ServiceSpec { command: vec!["/bin/web".into()], replicas: Replicas::Count(3), ..ServiceSpec::default() };
     let db = ServiceSpec { command: vec!["/bin/db".into()], ..ServiceSpec::default() };
@@ -68,7 +68,7 @@ fn configure_only_collects_declarations() {
         None,
     ];
     assert_eq!(declared.registrations, expected);
-    assert_eq!(desk.operations(), [] as [&str; 0], "configure() must not call the host");
+    assert_eq!(session.operations(), [] as [&str; 0], "configure() must not call the host");
 }
 
 #[test]
@@ -77,11 +77,11 @@ fn configure_may_read_the_cluster_and_may_be_missing() {
         if (await cluster.key("mode").get() === "value" && (await cluster.nodes()).length === 1) await cluster.key("seen").set("yes");
         if (await cluster.key("seen").get() !== "yes") throw new Error("what was just declared is not read");
     }"#;
-    let desk = Desk::default();
-    let (_, declared) = smol::block_on(host(source).configure(&desk)).expect("the script succeeds");
+    let session = Session::default();
+    let (_, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(declared.declaration.keys["seen"], "yes");
-    assert_eq!(desk.operations(), ["key.get", "cluster.nodes"]);
-    let (_, declared) = smol::block_on(host("").configure(&Desk::default())).expect("a missing configure() is no error");
+    assert_eq!(session.operations(), ["key.get", "cluster.nodes"]);
+    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is no error");
     assert!(declared.declaration.services.is_empty() && declared.registrations.is_empty());
 }
 
@@ -89,7 +89,7 @@ fn configure_may_read_the_cluster_and_may_be_missing() {
 fn options_of_the_cluster_are_declared_with_it() {
     let source = "export const init = () => new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }), managers: 5, replace_after: null });";
     let mut host = ScriptHost::for_cluster(options(memory(&[("cluster.js", source)])));
-    let (_, declared) = smol::block_on(host.configure(&Desk::default())).expect("the script succeeds");
+    let (_, declared) = smol::block_on(host.configure(&Session::default())).expect("the script succeeds");
     assert_eq!(declared.declaration.settings, SettingsChange { managers: Some(5), replace_after_ms: Some(0), ..SettingsChange::default() });
 }
 
@@ -170,14 +170,14 @@ fn mistakes_in_configure_are_named_with_their_line() {
     }
     let without = ScriptHost::for_cluster(options(memory(&[("cluster.js", "export const x = 1;")])));
     let mut without = without;
-    let error = smol::block_on(without.configure(&Desk::default())).expect_err("a script without init() is refused").in_words();
+    let error = smol::block_on(without.configure(&Session::default())).expect_err("a script without init() is refused").in_words();
     assert_eq!(error, "cluster.js: init() failed: there is no exported function init()");
 }
 
 #[test]
 fn cluster_services_belong_in_cluster_js() {
     let source = "export async function bootstrap() {\n  new Cluster({ name: 'x', provider: new Provider.Local({ name: 'l' }) }).service('web', { command: ['x'] });\n}";
-    let error = crate::desk::seen(source).0.expect_err("client.js cannot declare services");
+    let error = crate::session::seen(source).0.expect_err("client.js cannot declare services");
     assert!(
         error.contains(
             "Error: cluster.service() belongs in cluster.js, which `disco apply` sends to the nodes\n    at bootstrap (client.js:2:"
@@ -199,18 +199,18 @@ fn after_configure_every_call_takes_effect_at_once() {
           cluster.key("k").set("v");
         }
     "#;
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = host(source);
-        host.configure(&desk).await.expect("the script succeeds");
-        host.hook("leader", json!({ "id": "0a", "name": "n1" }), &desk).await.expect("the script succeeds");
-        host.hook("follower", Value::Null, &desk).await.expect("a missing function is no error");
-        host.registered(0, Value::Null, &desk).await.expect("the script succeeds");
+        host.configure(&session).await.expect("the script succeeds");
+        host.hook("leader", json!({ "id": "0a", "name": "n1" }), &session).await.expect("the script succeeds");
+        host.hook("follower", Value::Null, &session).await.expect("a missing function is no error");
+        host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
-    assert_eq!(desk.operations(), ["cluster.scale", "service.set", "service.scale", "service.restart", "key.set", "every.stop"]);
-    assert_eq!(desk.lines(), ["log: n1 leads"]);
-    assert_eq!(desk.asked.borrow()[1].1["spec"], json!({ "command": ["/bin/web"] }));
-    assert_eq!(desk.asked.borrow()[5].1["number"], json!(0));
+    assert_eq!(session.operations(), ["cluster.scale", "service.set", "service.scale", "service.restart", "key.set", "every.stop"]);
+    assert_eq!(session.lines(), ["log: n1 leads"]);
+    assert_eq!(session.asked.borrow()[1].1["spec"], json!({ "command": ["/bin/web"] }));
+    assert_eq!(session.asked.borrow()[5].1["number"], json!(0));
 }
 
 #[test]
@@ -233,7 +233,7 @@ fn mistakes_after_configure_are_named_too() {
     ];
     for (statements, expected) in table {
         let mut host = host(&format!("export async function leader(cluster) {{\n  {statements}\n}}"));
-        let error = smol::block_on(host.hook("leader", Value::Null, &Desk::default())).expect_err(statements).in_words();
+        let error = smol::block_on(host.hook("leader", Value::Null, &Session::default())).expect_err(statements).in_words();
         assert!(error.contains(expected), "{statements}\n--- gave\n{error}\n--- not\n{expected}");
     }
 }
@@ -249,28 +249,28 @@ fn registered_functions_are_found_again_after_the_executor_has_ended() {
           cluster.on("node.lost", (event) => console.log("lost", event.subject));
         }
     "#;
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = host(source);
-        host.configure(&desk).await.expect("the script succeeds");
-        host.registered(1, json!("fast"), &desk).await.expect("the script succeeds");
+        host.configure(&session).await.expect("the script succeeds");
+        host.registered(1, json!("fast"), &session).await.expect("the script succeeds");
         let pid = host.pid().expect("the process runs");
         host.stop();
         wait_until(|| is_dead(pid));
-        host.registered(1, Value::Null, &desk).await.expect("the script succeeds");
-        host.registered(2, json!({ "subject": "n2" }), &desk).await.expect("the script succeeds");
-        host.registered(0, Value::Null, &desk).await.expect("the script succeeds");
+        host.registered(1, Value::Null, &session).await.expect("the script succeeds");
+        host.registered(2, json!({ "subject": "n2" }), &session).await.expect("the script succeeds");
+        host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
     let lines = ["log: loads", "log: configures", "log: mode fast", "log: mode null", "log: lost n2"];
-    assert_eq!(desk.lines(), lines, "the output of the second registration must not be shown");
-    assert_eq!(desk.operations(), ["key.set"]);
+    assert_eq!(session.lines(), lines, "the output of the second registration must not be shown");
+    assert_eq!(session.operations(), ["key.set"]);
 }
 
 #[test]
 fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
     // configure() calls every() only if the cluster has no leader. So it registers different functions when it runs with the second host.
     let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
-    let (first, second) = (Desk::default(), Desk { leader: Some("n1"), ..Desk::default() });
+    let (first, second) = (Session::default(), Session { leader: Some("n1"), ..Session::default() });
     smol::block_on(async {
         let mut host = host(source);
         host.configure(&first).await.expect("the script succeeds");
@@ -287,12 +287,12 @@ fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
 #[test]
 fn a_failing_function_is_reported_with_the_call_that_registered_it() {
     let source = "export function configure(cluster) {\n  every('90s', () => { throw new Error('tick'); });\n  cluster.key('mode').on('change', async () => { await delay(1); null.x; });\n}";
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = host(source);
-        host.configure(&desk).await.expect("the script succeeds");
+        host.configure(&session).await.expect("the script succeeds");
         let pid = host.pid();
-        let mut fails = async |number| host.registered(number, Value::Null, &desk).await.expect_err("the function throws").in_words();
+        let mut fails = async |number| host.registered(number, Value::Null, &session).await.expect_err("the function throws").in_words();
         assert_eq!(fails(0).await, "cluster.js:3:30: in every(90 s): Error: tick");
         let error = fails(1).await;
         assert!(
@@ -334,22 +334,22 @@ fn expressions_are_evaluated_and_printed() {
         ("throw new RangeError('far')", Err("RangeError: far")),
         ("every('1s', () => {})", Err("Error: every() works while cluster.js loads")),
     ];
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = host(source);
         for (expression, expected) in table {
-            match (host.evaluate(expression, "c", &desk).await, expected) {
+            match (host.evaluate(expression, "c", &session).await, expected) {
                 (Ok(printed), Ok("[cycle]")) => assert!(printed.contains("loop"), "{printed}"),
                 (Ok(printed), Ok(expected)) => assert_eq!(printed, expected, "{expression}"),
                 (Err(e), Err(part)) => assert!(e.in_words().contains(part), "{expression}: {}", e.in_words()),
                 (got, expected) => panic!("{expression}: {got:?}, not {expected:?}"),
             }
         }
-        let long = host.evaluate("'x'.repeat(900000)", "c", &desk).await.expect("a long value is truncated");
+        let long = host.evaluate("'x'.repeat(900000)", "c", &session).await.expect("a long value is truncated");
         assert!(long.len() < 200_000, "{}", long.len());
         let mut bare = ScriptHost::for_cluster(options(memory(&[])));
-        assert_eq!(bare.evaluate("cluster", "plain", &desk).await.expect("an expression needs no script"), "Cluster \"plain\"");
-        assert_eq!(bare.evaluate("await cluster.key('k').get()", "plain", &desk).await.expect("the expression succeeds"), "\"value\"");
+        assert_eq!(bare.evaluate("cluster", "plain", &session).await.expect("an expression needs no script"), "Cluster \"plain\"");
+        assert_eq!(bare.evaluate("await cluster.key('k').get()", "plain", &session).await.expect("the expression succeeds"), "\"value\"");
     });
 }
 
@@ -362,14 +362,14 @@ fn a_hook_that_waits_for_ever_is_stopped_and_the_next_one_runs() {
     "#;
     let modules = memory(&[("cluster.js", &format!("{INIT}{source}"))]);
     let mut host = ScriptHost::for_cluster(ScriptOptions { limits, ..options(modules) });
-    let (desk, slow) = (Desk::default(), Desk { leader: Some("slow"), ..Desk::default() });
+    let (session, slow) = (Session::default(), Session { leader: Some("slow"), ..Session::default() });
     smol::block_on(async {
         let too_long = |error: ScriptError| error.in_words();
         let error = too_long(host.configure(&slow).await.expect_err("a hook that waits for ever is stopped"));
         assert_eq!(error, "cluster.js: configure() did not finish within 900 ms and was stopped");
-        host.configure(&desk).await.expect("the script succeeds");
-        let error = too_long(host.hook("leader", json!({}), &desk).await.expect_err("a hook that waits for ever is stopped"));
+        host.configure(&session).await.expect("the script succeeds");
+        let error = too_long(host.hook("leader", json!({}), &session).await.expect_err("a hook that waits for ever is stopped"));
         assert_eq!(error, "cluster.js: leader() did not finish within 700 ms and was stopped");
-        host.hook("leader", Value::Null, &desk).await.expect("the next one runs");
+        host.hook("leader", Value::Null, &session).await.expect("the next one runs");
     });
 }

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use agent::drivers::script::{Arg, Limits, ScriptHost, ScriptOptions};
 use serde_json::json;
 
-use crate::desk::{Desk, body, bootstrap, children, is_dead, memory, options, returns, seen, wait_until};
+use crate::session::{Session, body, bootstrap, children, is_dead, memory, options, returns, seen, wait_until};
 
 /// Limits that stop an endless loop after 0.7 s instead of 10 s, so that the tests do not take long.
 fn impatient() -> Limits {
@@ -21,7 +21,7 @@ fn patient() -> Limits {
 #[track_caller]
 fn seen_within(limits: Limits, source: &str) -> String {
     let options = ScriptOptions { limits, ..options(memory(&[("client.js", source)])) };
-    let error = smol::block_on(bootstrap(options, &Desk::default())).expect_err(source).to_string();
+    let error = smol::block_on(bootstrap(options, &Session::default())).expect_err(source).to_string();
     assert_eq!(returns("return 6 * 7"), json!(42), "the next script must succeed");
     error
 }
@@ -64,13 +64,13 @@ fn init_has_a_deadline_and_bootstrap_has_none() {
     let mut options = options(memory(&[("client.js", source)]));
     // The same limit applies to loading the script.
     options.limits.init = Duration::from_millis(1500);
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = ScriptHost::start(options).await.expect("the executor starts");
-        host.load("client.js", &desk).await.expect("the script loads");
-        let error = host.call("init", Vec::new(), &desk).await.expect_err("init() is stopped at its deadline").to_string();
+        host.load("client.js", &session).await.expect("the script loads");
+        let error = host.call("init", Vec::new(), &session).await.expect_err("init() is stopped at its deadline").to_string();
         assert_eq!(error, "client.js: init() did not finish within 1500 ms and was stopped");
-        assert_eq!(host.call("bootstrap", Vec::new(), &desk).await.expect("bootstrap() may wait longer"), json!(true));
+        assert_eq!(host.call("bootstrap", Vec::new(), &session).await.expect("bootstrap() may wait longer"), json!(true));
     });
 }
 
@@ -101,9 +101,9 @@ fn a_script_with_too_much_memory_is_stopped_with_the_reason() {
 #[test]
 fn ten_thousand_lines_a_second_become_two_hundred_and_a_count() {
     let began = Instant::now();
-    let (result, desk) = seen(&body("for (let i = 0; i < 10000; i++) console.log(`line ${i}`);"));
+    let (result, session) = seen(&body("for (let i = 0; i < 10000; i++) console.log(`line ${i}`);"));
     result.expect("the process runs");
-    let lines = desk.lines();
+    let lines = session.lines();
     let dropped: u64 = lines
         .iter()
         .filter_map(|line| line.strip_prefix("warn: … ")?.strip_suffix(" lines dropped")?.replace(',', "").parse::<u64>().ok())
@@ -118,31 +118,31 @@ fn ten_thousand_lines_a_second_become_two_hundred_and_a_count() {
 #[test]
 fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
     let source = "export async function bootstrap(wait) { if (wait) await new Promise(r => setTimeout(r, 600000)); return 'done'; }";
-    let desk = Desk::default();
+    let session = Session::default();
     smol::block_on(async {
         let mut host = ScriptHost::start(options(memory(&[("client.js", source)]))).await.expect("the executor starts");
-        host.load("client.js", &desk).await.expect("the script loads");
+        host.load("client.js", &session).await.expect("the script loads");
         let pid = host.pid().expect("the process runs");
         let kill = async {
             agent::drivers::syscall::signal_group(pid, agent::drivers::syscall::SIGKILL).expect("the executor was killed");
             futures_lite::future::pending().await
         };
-        let error = futures_lite::future::or(host.call("bootstrap", vec![Arg::Json(json!(true))], &desk), kill)
+        let error = futures_lite::future::or(host.call("bootstrap", vec![Arg::Json(json!(true))], &session), kill)
             .await
             .expect_err("the executor was killed")
             .to_string();
         assert_eq!(error, "client.js: bootstrap(): another process or the kernel killed the script executor (signal 9)");
-        assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &desk).await.expect("a new executor starts"), json!("done"));
+        assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &session).await.expect("a new executor starts"), json!("done"));
         // The host drops a call before the call has finished. This must not affect the next call.
         let given_up = async {
             futures_lite::future::yield_now().await;
             Ok(json!("given up"))
         };
-        let first = futures_lite::future::or(host.call("bootstrap", vec![Arg::Json(json!(true))], &desk), given_up)
+        let first = futures_lite::future::or(host.call("bootstrap", vec![Arg::Json(json!(true))], &session), given_up)
             .await
             .expect("the caller gives up");
         assert_eq!(first, json!("given up"));
-        assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &desk).await.expect("a new executor starts"), json!("done"));
+        assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &session).await.expect("a new executor starts"), json!("done"));
     });
 }
 
@@ -153,7 +153,7 @@ fn the_executor_and_its_programs_end_with_their_parent() {
         let source = "export async function bootstrap() { run('sleep', ['600']); console.log('started'); for (;;) {} }";
         let mut options = options(memory(&[("client.js", source)]));
         options.limits = Limits { busy: Duration::from_secs(600), total: Duration::from_secs(600), ..Limits::default() };
-        smol::block_on(bootstrap(options, &Desk::default())).expect("this process is killed before the script ends");
+        smol::block_on(bootstrap(options, &Session::default())).expect("this process is killed before the script ends");
         return;
     }
     let name = "harmful_scripts::the_executor_and_its_programs_end_with_their_parent";

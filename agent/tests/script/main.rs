@@ -2,8 +2,8 @@
 
 mod cluster;
 mod correct_scripts;
-mod desk;
 mod harmful_scripts;
 mod mistakes;
 mod outside;
+mod session;
 mod types;

@@ -3,7 +3,7 @@
 use agent::drivers::script::{Modules, ScriptHost};
 use serde_json::json;
 
-use crate::desk::{Desk, bootstrap, memory, options, returns, seen};
+use crate::session::{Session, bootstrap, memory, options, returns, seen};
 
 #[test]
 fn mistakes_are_named_with_file_and_line() {
@@ -116,12 +116,12 @@ fn mistakes_are_named_with_file_and_line() {
 
 #[test]
 fn init_must_return_a_cluster() {
-    let desk = Desk::default();
+    let session = Session::default();
     let run = async {
         let mut host =
             ScriptHost::start(options(memory(&[("client.js", "export async function init() { return { name: 'x' }; }")]))).await?;
-        host.load("client.js", &desk).await?;
-        host.call("init", Vec::new(), &desk).await
+        host.load("client.js", &session).await?;
+        host.call("init", Vec::new(), &session).await
     };
     let error = smol::block_on(run).expect_err("init() without a cluster is refused").to_string();
     assert!(error.starts_with("client.js: init() failed: init() must return a Cluster, not {"), "{error}");
@@ -163,7 +163,7 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
     ];
     for (source, expected) in table {
         write("client.js", source);
-        let result = smol::block_on(bootstrap(options(Modules::Folder(folder.path().to_owned())), &Desk::default()));
+        let result = smol::block_on(bootstrap(options(Modules::Folder(folder.path().to_owned())), &Session::default()));
         match (result, expected) {
             (Ok(value), Ok(expected)) => assert_eq!(value, json!(expected)),
             (Err(e), Err(part)) => assert!(e.to_string().contains(part), "{e}"),

@@ -3,7 +3,7 @@
 use super::session::ClusterSession;
 use crate::render::metrics;
 use crate::terminal::message::{Exit, Failure};
-use crate::web::{self, Answer, Site, answer, text};
+use crate::web::{self, Answer, Handler, answer, text};
 use hyper::http::StatusCode;
 use proto::Spawner;
 use smol::lock::Mutex;
@@ -53,7 +53,7 @@ pub async fn run(
 /// Answers one request after the other, because the cluster asks all its nodes for each answer.
 struct Metrics(Mutex<ClusterSession>);
 
-impl Site for Metrics {
+impl Handler for Metrics {
     async fn answer(&self, path: &str, _: &str) -> Answer {
         if path != "/metrics" {
             return text(StatusCode::NOT_FOUND, "the metrics are at /metrics\n");

@@ -27,7 +27,7 @@ pub type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub type Answer = Response<Body>;
 
 /// What the server shows.
-pub trait Site: Send + Sync + 'static {
+pub trait Handler: Send + Sync + 'static {
     /// `path` begins with `/`. `query` is empty if the URL has none.
     fn answer(&self, path: &str, query: &str) -> impl Future<Output = Answer> + Send;
 }
@@ -39,10 +39,10 @@ pub fn listen(address: SocketAddr) -> Result<Async<TcpListener>, Failure> {
         .map_err(|error| Failure::error(format!("cannot listen at {address}")).because(error.to_string()).hint("choose another port"))
 }
 
-/// Serves the site until the process ends.
-pub async fn serve<S: Site>(listener: Async<TcpListener>, spawner: &Spawner, site: Arc<S>) {
+/// Answers requests until the process ends.
+pub async fn serve<H: Handler>(listener: Async<TcpListener>, spawner: &Spawner, handler: Arc<H>) {
     let own = listener.get_ref().local_addr().ok().filter(|address| address.ip().is_loopback());
-    accept_each(listener, spawner, CONNECTIONS_MAX, |stream| serve_one(stream, own, site.clone())).await
+    accept_each(listener, spawner, CONNECTIONS_MAX, |stream| serve_one(stream, own, handler.clone())).await
 }
 
 /// Runs `carry` for each connection, until the process ends. At most `max` run at the same time; others wait until one of them ends.
@@ -68,14 +68,14 @@ pub async fn accept_each<F: Future<Output = ()> + Send + 'static>(
     }
 }
 
-async fn serve_one<S: Site>(stream: Async<TcpStream>, own: Option<SocketAddr>, site: Arc<S>) {
+async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>, handler: Arc<H>) {
     let service = service_fn(move |request: Request<Incoming>| {
-        let site = site.clone();
+        let handler = handler.clone();
         async move {
             let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
             Ok::<_, Infallible>(match request.method() {
                 _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "this server has another name\n"),
-                &Method::GET => site.answer(request.uri().path(), request.uri().query().unwrap_or_default()).await,
+                &Method::GET => handler.answer(request.uri().path(), request.uri().query().unwrap_or_default()).await,
                 _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is possible\n"),
             })
         }
@@ -116,21 +116,21 @@ pub mod tests {
 
     struct Echo;
 
-    impl Site for Echo {
+    impl Handler for Echo {
         async fn answer(&self, path: &str, query: &str) -> Answer {
             text(StatusCode::OK, &format!("{path} {query}"))
         }
     }
 
-    /// Serves the site on a free port, and returns what `client` returns. `client` gets the port.
-    pub fn with_site<S: Site, T: Send + 'static>(site: S, client: impl FnOnce(u16) -> T + Send + 'static) -> T {
+    /// Answers requests on a free port, and returns what `client` returns. `client` gets the port.
+    pub fn with_site<H: Handler, T: Send + 'static>(handler: H, client: impl FnOnce(u16) -> T + Send + 'static) -> T {
         let executor = Arc::new(smol::Executor::new());
         let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port is free");
         let port = listener.get_ref().local_addr().expect("it is bound").port();
         let asked = smol::unblock(move || client(port));
-        let (spawner, site) = (Spawner(executor.clone()), Arc::new(site));
+        let (spawner, handler) = (Spawner(executor.clone()), Arc::new(handler));
         let serving = async {
-            serve(listener, &spawner, site).await;
+            serve(listener, &spawner, handler).await;
             unreachable!("it serves until it is dropped")
         };
         smol::block_on(executor.run(futures_lite::future::or(asked, serving)))

@@ -340,11 +340,11 @@ impl v1::peer_server::Peer for Echo {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn enlist(&self, _request: Request<v1::EnlistRequest>) -> Result<Response<v1::Done>, Status> {
+    async fn enlist(&self, _request: Request<v1::AddMemberRequest>) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 
-    async fn discharge(&self, _request: Request<v1::DischargeRequest>) -> Result<Response<v1::Done>, Status> {
+    async fn discharge(&self, _request: Request<v1::RemoveMemberRequest>) -> Result<Response<v1::Done>, Status> {
         Err(Status::unimplemented("not in this test"))
     }
 

@@ -105,25 +105,25 @@ pub enum Input {
         ticket: Ticket,
     },
     /// The leader orders this node to take this Raft seat and to keep this keyring. `Reply` (Written) answers it once both are durable.
-    Enlist {
+    AddMember {
         ticket: Ticket,
         from: NodeId,
         member: MemberId,
         keyring: Keyring,
     },
     /// The leader orders this node to leave its seat and to delete the keyring. `Reply` (Written) answers it once both are durable.
-    Discharge {
+    RemoveMember {
         ticket: Ticket,
         from: NodeId,
         member: MemberId,
     },
-    /// Answer to `Effect::Enlist` / `Effect::Discharge`.
-    Enlisted {
+    /// Answer to `Effect::AddMember` / `Effect::RemoveMember`.
+    MemberAdded {
         node: NodeId,
         member: MemberId,
         ok: bool,
     },
-    Discharged {
+    MemberRemoved {
         node: NodeId,
         member: MemberId,
         ok: bool,
@@ -270,13 +270,13 @@ pub enum Effect {
         ticket: Ticket,
         answer: Answer,
     },
-    Enlist {
+    AddMember {
         node: NodeId,
         address: String,
         member: MemberId,
         keyring: Keyring,
     },
-    Discharge {
+    RemoveMember {
         node: NodeId,
         address: String,
         member: MemberId,
@@ -331,7 +331,7 @@ pub enum Effect {
         index: u64,
         access: Option<Arc<Access>>,
     },
-    /// Save the keyring file, or delete it (`None`), before the answer to Enlist/Discharge is sent.
+    /// Save the keyring file, or delete it (`None`), before the answer to AddMember/RemoveMember is sent.
     Keyring(Option<Keyring>),
     /// Save this node's orders before the next effect, which may carry them out.
     Assignment(Orders),

@@ -138,7 +138,7 @@ fn prepared_ca_keys_are_replaced_only_if_their_rotation_has_not_begun() {
         let keyring = Keyring { ca_key: vec![1], join_key: vec![2; 32], secrets_key: vec![3; 32], epoch: 0, next };
         world.asked += 1;
         let ticket = world.asked;
-        world.input(Input::Enlist { ticket: Ticket(ticket), from: NodeId(1), member: MemberId(1), keyring });
+        world.input(Input::AddMember { ticket: Ticket(ticket), from: NodeId(1), member: MemberId(1), keyring });
         matches!(world.answers.remove(&ticket), Some(Answer::Written { .. }))
     };
     let certificates_from = |ca: u8| {

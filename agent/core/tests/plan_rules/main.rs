@@ -180,15 +180,15 @@ fn the_plan_for_a_single_node_is_empty() {
 }
 
 #[test]
-fn a_second_node_gets_a_seat_is_enlisted_and_learns() {
+fn a_second_node_gets_a_seat_is_added_and_learns() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, None)], &[1], &[]);
     assert_eq!(play.decide(), vec![Decision::Propose(Command::MemberAssign(NodeId(2)))]);
 
     let second = play.state.nodes.get_mut(&NodeId(2)).expect("the node exists");
     second.member = Some(MemberId(50));
-    assert_eq!(play.decide(), vec![Decision::Call(Call::Enlist { node: NodeId(2), member: MemberId(50) })]);
+    assert_eq!(play.decide(), vec![Decision::Call(Call::AddMember { node: NodeId(2), member: MemberId(50) })]);
 
-    play.observed.enlisted(MemberId(50));
+    play.observed.member_added(MemberId(50));
     assert_eq!(play.decide(), vec![Decision::Change(Change::AddLearner(MemberId(50)))]);
 
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").seated = true;
@@ -461,7 +461,7 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
 #[test]
 fn a_node_outside_the_group_gives_up_its_seat_before_it_gets_another() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2))], &[1], &[]);
-    assert_eq!(play.decide(), vec![Decision::Call(Call::Discharge { node: NodeId(2), member: MemberId(2) })]);
-    play.observed.discharged(MemberId(2));
+    assert_eq!(play.decide(), vec![Decision::Call(Call::RemoveMember { node: NodeId(2), member: MemberId(2) })]);
+    play.observed.member_removed(MemberId(2));
     assert_eq!(play.decide(), vec![Decision::Propose(Command::MemberClear(NodeId(2)))]);
 }

@@ -66,13 +66,13 @@ pub enum Caller {
         life: u64,
     },
     Report(Box<Reporting>),
-    Enlist {
+    AddMember {
         host: usize,
         life: u64,
         node: NodeId,
         member: MemberId,
     },
-    Discharge {
+    RemoveMember {
         host: usize,
         life: u64,
         node: NodeId,
@@ -108,8 +108,8 @@ impl Caller {
             Caller::TooLate | Caller::Crowd => None,
             Caller::Report(reporting) => Some((reporting.host, Some(reporting.life))),
             Caller::Join { host, life }
-            | Caller::Enlist { host, life, .. }
-            | Caller::Discharge { host, life, .. }
+            | Caller::AddMember { host, life, .. }
+            | Caller::RemoveMember { host, life, .. }
             | Caller::Forward { host, life, .. } => Some((*host, Some(*life))),
         }
     }
@@ -119,7 +119,7 @@ impl Caller {
     }
 
     fn carries_keyring(&self) -> bool {
-        matches!(self, Caller::Enlist { .. } | Caller::Discharge { .. })
+        matches!(self, Caller::AddMember { .. } | Caller::RemoveMember { .. })
     }
 }
 
@@ -191,7 +191,7 @@ impl World {
         }
         // Check rights like the API's authorizer: refuse unknown nodes, and let only managers assign seats.
         let admitted = match &*body {
-            Body::Enlist { from, .. } | Body::Discharge { from, .. } => running.knows_as_manager(*from),
+            Body::AddMember { from, .. } | Body::RemoveMember { from, .. } => running.knows_as_manager(*from),
             Body::Ask(Request::Report(report)) => running.knows(report.node),
             Body::Ask(Request::Join { .. }) => true,
             Body::Ask(_) => sender.is_none_or(|sender| running.knows_as_manager(sender)),
@@ -218,8 +218,10 @@ impl World {
         running.tickets.insert(ticket, asked);
         let input = match &*body {
             Body::Ask(request) => Input::Request { ticket, principal, request: request.clone() },
-            Body::Enlist { from, member, keyring } => Input::Enlist { ticket, from: *from, member: *member, keyring: keyring.clone() },
-            Body::Discharge { from, member } => Input::Discharge { ticket, from: *from, member: *member },
+            Body::AddMember { from, member, keyring } => {
+                Input::AddMember { ticket, from: *from, member: *member, keyring: keyring.clone() }
+            }
+            Body::RemoveMember { from, member } => Input::RemoveMember { ticket, from: *from, member: *member },
         };
         self.note(4, host as u64, || format!("n{host} gets a request: {}", brief(&body)));
         self.input(host, input);
@@ -277,13 +279,13 @@ impl World {
             Caller::Crowd => {}
             Caller::Join { host, life } => self.join_hears(host, life, answer),
             Caller::Report(reporting) => self.report_hears(*reporting, answer),
-            Caller::Enlist { host, life, node, member } => {
+            Caller::AddMember { host, life, node, member } => {
                 let ok = matches!(answer, Some(Answer::Written { .. }));
-                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Enlisted { node, member, ok } });
+                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::MemberAdded { node, member, ok } });
             }
-            Caller::Discharge { host, life, node, member } => {
+            Caller::RemoveMember { host, life, node, member } => {
                 let ok = matches!(answer, Some(Answer::Written { .. }));
-                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Discharged { node, member, ok } });
+                self.at(self.now, Event::Tell { host, life: Some(life), input: Input::MemberRemoved { node, member, ok } });
             }
             Caller::Forward { host, asked, .. } => {
                 let none = || Answer::Unavailable { why: "the leader did not answer".into() };
@@ -476,8 +478,8 @@ fn brief(body: &Body) -> String {
             format!("write {}/{} {op}", id.client, id.sequence)
         }
         Body::Ask(request) => format!("{request:?}"),
-        Body::Enlist { from, member, .. } => format!("enlist as member {} by {from}", member.0),
-        Body::Discharge { from, member } => format!("discharge from member {} by {from}", member.0),
+        Body::AddMember { from, member, .. } => format!("add as member {} by {from}", member.0),
+        Body::RemoveMember { from, member } => format!("remove as member {} by {from}", member.0),
     }
 }
 

@@ -88,7 +88,7 @@ counts! {
     SnapshotsFailed "snapshots failed",
     CallsLost "calls lost",
     CallRepliesLost "call replies lost",
-    KeyringCallsLost "enlist or discharge calls lost",
+    KeyringCallsLost "calls lost that add or remove a member",
     Launches "instances launched",
     LaunchRepeats "launches repeated",
     LaunchRepliesLost "launch replies lost",

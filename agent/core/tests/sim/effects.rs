@@ -107,17 +107,17 @@ impl World {
                 self.post_snapshot(host, node, &address, to, message, data.to_vec());
             }
             Effect::Reply { ticket, answer } => self.reply(host, ticket, answer),
-            Effect::Enlist { node, address, member, keyring } => {
+            Effect::AddMember { node, address, member, keyring } => {
                 let from = self.machines[host].identity.node;
-                let body = Rc::new(Body::Enlist { from, member, keyring });
+                let body = Rc::new(Body::AddMember { from, member, keyring });
                 let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
-                self.call(Caller::Enlist { host, life, node, member }, to, Principal::Node(from), body, 3_000);
+                self.call(Caller::AddMember { host, life, node, member }, to, Principal::Node(from), body, 3_000);
             }
-            Effect::Discharge { node, address, member } => {
+            Effect::RemoveMember { node, address, member } => {
                 let from = self.machines[host].identity.node;
-                let body = Rc::new(Body::Discharge { from, member });
+                let body = Rc::new(Body::RemoveMember { from, member });
                 let to = self.host_at(&address).filter(|to| self.machines[*to].identity.node == node);
-                self.call(Caller::Discharge { host, life, node, member }, to, Principal::Node(from), body, 3_000);
+                self.call(Caller::RemoveMember { host, life, node, member }, to, Principal::Node(from), body, 3_000);
             }
             Effect::Test { node, address } => self.test_reach(host, node, address),
             Effect::DeleteVolume { node, address, number, .. } => {

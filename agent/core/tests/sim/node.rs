@@ -144,8 +144,8 @@ pub struct Asked {
 #[derive(Debug)]
 pub enum Body {
     Ask(Request),
-    Enlist { from: NodeId, member: MemberId, keyring: Keyring },
-    Discharge { from: NodeId, member: MemberId },
+    AddMember { from: NodeId, member: MemberId, keyring: Keyring },
+    RemoveMember { from: NodeId, member: MemberId },
 }
 
 impl Running {

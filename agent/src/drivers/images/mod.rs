@@ -147,9 +147,6 @@ impl Images {
 
     /// Gets an image from another node or from its registry, unless this node has it. Continues where an earlier call has stopped. To
     /// cancel it, drop the future. `progress` gets percentages.
-    ///
-    /// # Errors
-    /// The reason for the failure, as text for people.
     pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {
@@ -176,9 +173,6 @@ impl Images {
     }
 
     /// Gives the layers of a fetched image to the runner, unless it has them. `runner`: its socket.
-    ///
-    /// # Errors
-    /// The reason for the failure, as text for people.
     pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), String> {
         let record = self.complete(digest).await.ok_or("the image is not on this node")?;
         let missing = async || {
@@ -272,9 +266,6 @@ impl Images {
 
     /// Takes an image from an archive: that of `docker save` or `podman save`, or an OCI layout, also if it is compressed. `archive` is a
     /// file, a pipe or a socket. `name`: which image, if there are several. Returns the image's digest.
-    ///
-    /// # Errors
-    /// The reason for the failure, as text for people.
     pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, String> {
         match self.child_with(Duration::ZERO, Work::Import { name }, archive.into(), |_| {}).await? {
             Report::Resolved(digest) => Ok(digest),

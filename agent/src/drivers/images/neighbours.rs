@@ -118,9 +118,6 @@ impl Images {
     }
 
     /// Copies an image from the node `from`, unless this node has it.
-    ///
-    /// # Errors
-    /// The reason for the failure, as text for people.
     pub async fn copy(&self, digest: Digest, from: (NodeId, &str), progress: impl Fn(u8)) -> Result<(), String> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
         let source = neighbours.peers.image_source(from.0, from.1, digest, true);

@@ -27,9 +27,6 @@ pub struct NewImage {
 
 impl Images {
     /// Takes an image from an archive, as `import` does, but only one at a time.
-    ///
-    /// # Errors
-    /// The reason for the failure, as text for people.
     pub async fn take(&self, archive: OwnedFd, name: String) -> Result<NewImage, String> {
         let _turn = self.importing.lock().await;
         let digest = self.import(archive, Some(name)).await?;

@@ -52,7 +52,7 @@ pub struct Ingress {
     facts: Arc<Mutex<Facts>>,
 }
 
-struct Keeper {
+struct Supervisor {
     place: Arc<Place>,
     links: Links,
     tables: Receiver<IngressTable>,
@@ -65,8 +65,9 @@ impl Ingress {
         let (tables, received) = async_channel::unbounded();
         let facts = Arc::default();
         let place = links.place();
-        let keeper = Keeper { place: place.clone(), links, tables: received, table: IngressTable::default(), facts: Arc::clone(&facts) };
-        spawner.0.spawn(keeper.run()).detach();
+        let supervisor =
+            Supervisor { place: place.clone(), links, tables: received, table: IngressTable::default(), facts: Arc::clone(&facts) };
+        spawner.0.spawn(supervisor.run()).detach();
         Ingress { place, tables, facts }
     }
 
@@ -105,7 +106,7 @@ async fn connect(place: &Place) -> io::Result<Async<UnixStream>> {
     Async::<UnixStream>::connect(SocketPath::of(&place.folder.join(SOCKET))?.as_path()).await
 }
 
-impl Keeper {
+impl Supervisor {
     async fn run(mut self) {
         loop {
             while self.table.routes.is_empty() {

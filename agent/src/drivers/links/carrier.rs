@@ -89,14 +89,14 @@ impl Carrier {
     /// As [`Carrier::connect`].
     pub async fn begin(keys: &Keys, node: NodeId, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _turn = keys.outgoing.acquire().await;
-        let greet = async {
+        let handshake = async {
             let mut settings: ClientConfig = (*keys.trust()?.client_tls(Expected::Node(node))).clone();
             settings.alpn_protocols = vec![PROTOCOL.to_vec()];
             let name = SERVER_NAME.try_into().map_err(io::Error::other)?;
             let tls = UnbufferedClientConnection::new(Arc::new(settings), name).map_err(io::Error::other)?;
             shake_hands(&socket, Tls::Client(Box::new(tls))).await
         };
-        let (tls, begun) = within(HANDSHAKE, greet).await?;
+        let (tls, begun) = within(HANDSHAKE, handshake).await?;
         Carrier::new(socket, node, tls, begun)
     }
 

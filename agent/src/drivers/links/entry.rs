@@ -31,8 +31,8 @@ const AGAIN: Duration = Duration::from_millis(100);
 /// (`nf_conntrack_tcp_timeout_established`).
 const ALIVE: Duration = Duration::from_secs(3600);
 
-/// The way to a task.
-pub enum Way {
+/// The connection to a task.
+pub enum Upstream {
     Socket(Async<TcpStream>),
     Carrier(Rc<Carrier>),
 }
@@ -56,16 +56,16 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    let (_, way) = find_way(shared, service, target, port, None).await?;
+    let (_, upstream) = connect_upstream(shared, service, target, port, None).await?;
     shared.facts.borrow_mut().opened(service, target);
-    let relayed = match &way {
-        Way::Socket(socket) => relay::between_sockets(&shared.buffers, caller, socket).await,
-        Way::Carrier(carrier) => relay::over_carrier(&shared.buffers, caller, carrier).await,
+    let relayed = match &upstream {
+        Upstream::Socket(socket) => relay::between_sockets(&shared.buffers, caller, socket).await,
+        Upstream::Carrier(carrier) => relay::over_carrier(&shared.buffers, caller, carrier).await,
     };
     shared.facts.borrow_mut().closed(service, target);
-    match way {
-        Way::Socket(socket) if relayed.is_err() => sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?,
-        Way::Carrier(carrier) if relayed.is_ok() => shared.keep(carrier.node, carrier),
+    match upstream {
+        Upstream::Socket(socket) if relayed.is_err() => sockopt::set_socket_linger(&socket, Some(Duration::ZERO))?,
+        Upstream::Carrier(carrier) if relayed.is_ok() => shared.keep(carrier.node, carrier),
         _ => {}
     }
     relayed
@@ -76,13 +76,13 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
 ///
 /// # Errors
 /// No task has accepted the connection.
-pub async fn find_way(
+pub async fn connect_upstream(
     shared: &Shared,
     service: &str,
     target: &str,
     port: u16,
     wanted: Option<TaskNumber>,
-) -> io::Result<(Option<TaskNumber>, Way)> {
+) -> io::Result<(Option<TaskNumber>, Upstream)> {
     let begun = Instant::now();
     let failed = |why: &str, is_last| shared.facts.borrow_mut().failed(service, target, why, is_last);
     loop {
@@ -91,7 +91,7 @@ pub async fn find_way(
         if let Some(address) = external {
             return dial(&address)
                 .await
-                .map(|socket| (None, Way::Socket(socket)))
+                .map(|socket| (None, Upstream::Socket(socket)))
                 .inspect_err(|error| failed(&format!("{address}: {error}"), true));
         }
         let open: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ports.contains_key(&port)).collect();
@@ -102,13 +102,13 @@ pub async fn find_way(
             shared.turn.set(shared.turn.get().wrapping_add(1));
             let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port };
             let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
-            let way = if endpoint.node == setting.node {
-                exit::connect(shared, &open).await.map(Way::Socket)
+            let upstream = if endpoint.node == setting.node {
+                exit::connect(shared, &open).await.map(Upstream::Socket)
             } else {
-                over_carrier(shared, endpoint, &open, has_choice).await.map(Way::Carrier)
+                over_carrier(shared, endpoint, &open, has_choice).await.map(Upstream::Carrier)
             };
-            match way {
-                Ok(way) => return Ok((Some(endpoint.task), way)),
+            match upstream {
+                Ok(upstream) => return Ok((Some(endpoint.task), upstream)),
                 Err(error) => {
                     failed(&format!("task {target}.{}: {error}", endpoint.task.0), false);
                     last = error;

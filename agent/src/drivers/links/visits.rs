@@ -1,7 +1,7 @@
 //! Connects the process `discod ingress` to tasks of public services, on any node.
 
 use super::{
-    entry::{Way, find_way},
+    entry::{Upstream, connect_upstream},
     messages::{Visit, Visited},
     relay,
     shared::{Counted, Shared},
@@ -36,20 +36,20 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
-    let (task, way) = match find_way(&shared, "", &visit.target, visit.port, visit.wanted).await {
+    let (task, upstream) = match connect_upstream(&shared, "", &visit.target, visit.port, visit.wanted).await {
         Ok(found) => found,
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
     // The block keeps `?` from leaving this function before the connection is counted as closed.
     let relayed = async {
-        match way {
+        match upstream {
             // The other process talks to the task without this one.
-            Way::Socket(socket) => {
+            Upstream::Socket(socket) => {
                 wire::send(&mut &stream, &Visited::Direct { task }).await?;
                 descriptor::send(&stream, socket).await
             }
-            Way::Carrier(carrier) => {
+            Upstream::Carrier(carrier) => {
                 wire::send(&mut &stream, &Visited::Relayed { task }).await?;
                 // The relay only reads, writes and ends, which is the same for all stream sockets.
                 let socket = Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))?;

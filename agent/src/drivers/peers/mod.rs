@@ -121,24 +121,24 @@ impl Peers {
         });
     }
 
-    /// Asks a node to become a Raft member. Reports the result as `Enlisted`.
-    pub fn enlist(&self, node: NodeId, address: &str, member: MemberId, keyring: &Keyring) {
-        let request = v1::EnlistRequest { member: member.0, keyring: codec::encode(keyring) };
+    /// Asks a node to become a Raft member. Reports the result as `MemberAdded`.
+    pub fn add_member(&self, node: NodeId, address: &str, member: MemberId, keyring: &Keyring) {
+        let request = v1::AddMemberRequest { member: member.0, keyring: codec::encode(keyring) };
         let mut client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
-            let ok = accepted("enlist", node, client.enlist(request).await);
-            replica.report(Input::Enlisted { node, member, ok });
+            let ok = accepted("give a seat to", node, client.enlist(request).await);
+            replica.report(Input::MemberAdded { node, member, ok });
         });
     }
 
-    /// Tells a node that it is no longer a Raft member. Reports the result as `Discharged`.
-    pub fn discharge(&self, node: NodeId, address: &str, member: MemberId) {
+    /// Tells a node that it is no longer a Raft member. Reports the result as `MemberRemoved`.
+    pub fn remove_member(&self, node: NodeId, address: &str, member: MemberId) {
         let mut client = self.client(node, address);
         let replica = self.0.replica.clone();
         self.spawn(async move {
-            let ok = accepted("discharge", node, client.discharge(v1::DischargeRequest { member: member.0 }).await);
-            replica.report(Input::Discharged { node, member, ok });
+            let ok = accepted("take the seat from", node, client.discharge(v1::RemoveMemberRequest { member: member.0 }).await);
+            replica.report(Input::MemberRemoved { node, member, ok });
         });
     }
 

@@ -133,9 +133,6 @@ impl Drop for Running {
 }
 
 /// Starts a program without waiting for its end. This function blocks the calling thread.
-///
-/// # Errors
-/// Text for people.
 pub(super) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, String> {
     let task = &beside.task;
     // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from

@@ -76,9 +76,6 @@ pub struct Stage {
 
 impl Stage {
     /// `owner`: the user that the task will run as.
-    ///
-    /// # Errors
-    /// Text for people.
     pub fn set(means: &Means, order: &TaskOrder, restarts: u32, owner: Option<&Identity>) -> Result<Stage, String> {
         let spec = &order.spec;
         let can_limit = means.cgroups.as_ref().is_some_and(|cgroups| cgroups.limits());

@@ -75,9 +75,6 @@ impl Ids {
 
     /// Gives the ids to the process `pid`, which is in a new user namespace. Call it before the process runs another program: execve(2)
     /// takes away all rights of a process that has no id.
-    ///
-    /// # Errors
-    /// Text for people.
     pub fn give(&self, pid: u32) -> Result<(), String> {
         for (kind, program, table) in &self.tables {
             let output = Command::new(program).arg(pid.to_string()).args(table).output();

@@ -12,7 +12,7 @@ use crate::folder::context::Context;
 use crate::render::json;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
-use crate::web::{self, Answer, Site, answer, text};
+use crate::web::{self, Answer, Handler, answer, text};
 use history::History;
 use http_body_util::{BodyExt as _, StreamBody};
 use hyper::body::{Bytes, Frame};
@@ -167,7 +167,7 @@ impl Ui {
     }
 }
 
-impl Site for Ui {
+impl Handler for Ui {
     async fn answer(&self, path: &str, query: &str) -> Answer {
         let Some(path) = path.strip_prefix('/').and_then(|path| path.strip_prefix(self.secret.as_str())) else {
             return text(StatusCode::NOT_FOUND, "the page is at the address that `disco ui` has printed\n");

@@ -223,10 +223,10 @@ fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>
         match node.member {
             None => decisions.push(Decision::Propose(Command::MemberAssign(node.id))),
             Some(member) if group.contains(member) || node.seated => {}
-            Some(member) if input.observed.is_enlisted(member) => return Some(Change::AddLearner(member)),
+            Some(member) if input.observed.is_added(member) => return Some(Change::AddLearner(member)),
             Some(member) => {
-                if input.observed.may_call(CallKey::Enlist(member), input.now.mono) {
-                    decisions.push(Decision::Call(Call::Enlist { node: node.id, member }));
+                if input.observed.may_call(CallKey::AddMember(member), input.now.mono) {
+                    decisions.push(Decision::Call(Call::AddMember { node: node.id, member }));
                 }
             }
         }
@@ -272,7 +272,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         }
         let Some(member) = node.member else { continue };
         if !node.seated {
-            // The seat was never used, and its number is never used again. So no `Discharge` call is needed. Such a call could collide with
+            // The seat was never used, and its number is never used again. So no `RemoveMember` call is needed. Such a call could collide with
             // a later attempt to give the node a seat. If the node has taken this seat meanwhile, it reports a seat that the state does not
             // contain, and then gives the seat up.
             if !chosen.wants(member) {
@@ -280,10 +280,10 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
             }
             continue;
         }
-        if input.observed.is_discharged(member) {
+        if input.observed.is_removed_member(member) {
             decisions.push(Decision::Propose(Command::MemberClear(node.id)));
-        } else if input.is_alive(node) && input.observed.may_call(CallKey::Discharge(member), input.now.mono) {
-            decisions.push(Decision::Call(Call::Discharge { node: node.id, member }));
+        } else if input.is_alive(node) && input.observed.may_call(CallKey::RemoveMember(member), input.now.mono) {
+            decisions.push(Decision::Call(Call::RemoveMember { node: node.id, member }));
         }
     }
 }

@@ -114,12 +114,12 @@ pub enum Call {
         address: String,
     },
     /// Orders a node to take a seat in the Raft group.
-    Enlist {
+    AddMember {
         node: NodeId,
         member: MemberId,
     },
     /// Orders a node to leave its seat in the Raft group.
-    Discharge {
+    RemoveMember {
         node: NodeId,
         member: MemberId,
     },
@@ -159,8 +159,8 @@ impl Call {
             Call::Stop { operation, .. } => CallKey::Stop(*operation),
             Call::Terminate { operation, .. } => CallKey::Terminate(*operation),
             Call::Attach { .. } => CallKey::Attach,
-            Call::Enlist { member, .. } => CallKey::Enlist(*member),
-            Call::Discharge { member, .. } => CallKey::Discharge(*member),
+            Call::AddMember { member, .. } => CallKey::AddMember(*member),
+            Call::RemoveMember { member, .. } => CallKey::RemoveMember(*member),
             Call::Test { node } => CallKey::Test(*node),
             Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
             Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),

@@ -42,8 +42,8 @@ pub enum CallKey {
     Stop(OperationId),
     Terminate(OperationId),
     Attach,
-    Enlist(MemberId),
-    Discharge(MemberId),
+    AddMember(MemberId),
+    RemoveMember(MemberId),
     Test(NodeId),
     DeleteVolume(u64),
     /// By the volume's number.
@@ -114,8 +114,8 @@ pub struct Observed {
     under_way: BTreeMap<CallKey, (u64, u64)>,
     found: BTreeMap<OperationId, Found>,
     tries: BTreeMap<CallKey, Tries>,
-    enlisted: BTreeSet<MemberId>,
-    discharged: BTreeSet<MemberId>,
+    added_members: BTreeSet<MemberId>,
+    removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub attachment: Attachment,
     /// The version of each service that is being rolled out, and since when this leader has seen it and no image is being fetched for it.
@@ -375,13 +375,13 @@ impl Observed {
         self.reach.watch(state);
         self.launches.watch(state);
         let has_seat = |member: &MemberId| state.node_of_member(*member).is_some();
-        self.enlisted.retain(has_seat);
-        self.discharged.retain(has_seat);
+        self.added_members.retain(has_seat);
+        self.removed_members.retain(has_seat);
         let strays = &self.strays;
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
             CallKey::Describe | CallKey::Attach | CallKey::Certificate | CallKey::Dns => true,
-            CallKey::Enlist(member) | CallKey::Discharge(member) => has_seat(member),
+            CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
             CallKey::Test(node) => state.nodes.contains_key(node),
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {
                 let is_it = |volume: u64| volume == *number;
@@ -470,19 +470,19 @@ impl Observed {
         self.described_at
     }
 
-    pub fn enlisted(&mut self, member: MemberId) {
-        self.enlisted.insert(member);
+    pub fn member_added(&mut self, member: MemberId) {
+        self.added_members.insert(member);
     }
 
-    pub fn is_enlisted(&self, member: MemberId) -> bool {
-        self.enlisted.contains(&member)
+    pub fn is_added(&self, member: MemberId) -> bool {
+        self.added_members.contains(&member)
     }
 
-    pub fn discharged(&mut self, member: MemberId) {
-        self.discharged.insert(member);
+    pub fn member_removed(&mut self, member: MemberId) {
+        self.removed_members.insert(member);
     }
 
-    pub fn is_discharged(&self, member: MemberId) -> bool {
-        self.discharged.contains(&member)
+    pub fn is_removed_member(&self, member: MemberId) -> bool {
+        self.removed_members.contains(&member)
     }
 }

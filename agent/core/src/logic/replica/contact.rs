@@ -37,7 +37,7 @@ pub(super) struct Contact {
     removed: Vec<NodeId>,
     authorities: Authorities,
     /// The manager that made this node a member. Needed until the state contains the seat of each node.
-    enlisted_by: Option<NodeId>,
+    added_by: Option<NodeId>,
     /// For each member that is missing in the state: the node that last sent messages as this member.
     senders: BTreeMap<MemberId, NodeId>,
     /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
@@ -74,12 +74,12 @@ impl Contact {
         self.next_report = 0;
     }
 
-    pub(super) fn enlisted_by(&mut self, node: NodeId) {
-        self.enlisted_by = Some(node);
+    pub(super) fn added_by(&mut self, node: NodeId) {
+        self.added_by = Some(node);
     }
 
     pub(super) fn trusts(&self, node: NodeId) -> bool {
-        self.enlisted_by == Some(node) || self.managers.iter().any(|p| p.node == node)
+        self.added_by == Some(node) || self.managers.iter().any(|p| p.node == node)
     }
 
     pub(super) fn managers(&self) -> &[Peer] {
@@ -102,7 +102,7 @@ impl Contact {
     /// messages.
     pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
         let known = |id: NodeId| self.managers.iter().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
-        let sender = self.senders.get(&member).copied().or(self.enlisted_by);
+        let sender = self.senders.get(&member).copied().or(self.added_by);
         sender.and_then(known).or_else(|| self.leader.clone())
     }
 

@@ -78,7 +78,7 @@ impl Leading {
 
     /// The node of this seat has reported that it no longer has the seat.
     pub(super) fn has_given_up(&mut self, seat: MemberId) {
-        self.observed.discharged(seat);
+        self.observed.member_removed(seat);
         self.plan_soon = true;
     }
 
@@ -250,15 +250,15 @@ impl Replica {
         let Some(leading) = &mut self.leading else { return };
         let address = |state: &crate::logic::state::State, node: NodeId| state.nodes.get(&node).map(|n| n.address.clone());
         let provide = match &call {
-            Call::Enlist { node, member } => {
+            Call::AddMember { node, member } => {
                 let (Some(address), Some(keyring)) = (address(&self.state, *node), self.config.keyring.clone()) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::Enlist { node: *node, address, member: *member, keyring });
+                return self.effects.push_back(Effect::AddMember { node: *node, address, member: *member, keyring });
             }
-            Call::Discharge { node, member } => {
+            Call::RemoveMember { node, member } => {
                 let Some(address) = address(&self.state, *node) else { return };
                 leading.observed.begin(call.key(), self.now.mono);
-                return self.effects.push_back(Effect::Discharge { node: *node, address, member: *member });
+                return self.effects.push_back(Effect::RemoveMember { node: *node, address, member: *member });
             }
             Call::Test { node } => {
                 let Some(address) = address(&self.state, *node) else { return };
@@ -371,7 +371,7 @@ impl Replica {
         }
     }
 
-    /// A node answered `Enlist`, `Discharge` or `DeleteVolume`, or could not be reached.
+    /// A node answered `AddMember`, `RemoveMember` or `DeleteVolume`, or could not be reached.
     pub(super) fn handle_node_answer(&mut self, key: CallKey, ok: bool) {
         let now = self.now.mono;
         let Some(leading) = &mut self.leading else { return };
@@ -380,12 +380,12 @@ impl Replica {
         }
         leading.plan_soon = true;
         match key {
-            CallKey::Enlist(member) if ok => {
+            CallKey::AddMember(member) if ok => {
                 leading.observed.succeeded(key);
-                leading.observed.enlisted(member);
+                leading.observed.member_added(member);
                 self.handle_keys_stored(member);
             }
-            CallKey::Discharge(member) if ok => leading.observed.discharged(member),
+            CallKey::RemoveMember(member) if ok => leading.observed.member_removed(member),
             CallKey::DeleteVolume(number) if ok => {
                 leading.observed.succeeded(key);
                 self.propose_soon(Command::Volume(VolumeChange::Forget(number)));

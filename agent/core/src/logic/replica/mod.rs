@@ -287,10 +287,10 @@ impl Replica {
                 self.forget_script_ticket(ticket);
                 self.forget_key_distribution(ticket);
             }
-            Input::Enlist { ticket, from, member, keyring } => self.handle_enlist(ticket, from, member, keyring),
-            Input::Discharge { ticket, from: _, member } => self.handle_discharge(ticket, member),
-            Input::Enlisted { member, ok, .. } => self.handle_node_answer(CallKey::Enlist(member), ok),
-            Input::Discharged { member, ok, .. } => self.handle_node_answer(CallKey::Discharge(member), ok),
+            Input::AddMember { ticket, from, member, keyring } => self.handle_add_member(ticket, from, member, keyring),
+            Input::RemoveMember { ticket, from: _, member } => self.handle_remove_member(ticket, member),
+            Input::MemberAdded { member, ok, .. } => self.handle_node_answer(CallKey::AddMember(member), ok),
+            Input::MemberRemoved { member, ok, .. } => self.handle_node_answer(CallKey::RemoveMember(member), ok),
             Input::Tested { node, address, obstacle } => self.handle_tested(node, address, obstacle),
             Input::VolumeDeleted { number, ok } => self.handle_node_answer(CallKey::DeleteVolume(number), ok),
             Input::VolumeCopied { repository, volume, step, outcome } => self.handle_copied(repository, volume, step, outcome),

@@ -53,19 +53,19 @@ impl Replica {
         let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
         if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
             && is_settled
-            && leading.may_call(CallKey::Enlist(member), self.now.mono)
+            && leading.may_call(CallKey::AddMember(member), self.now.mono)
         {
-            self.call(Call::Enlist { node: report.node, member });
+            self.call(Call::AddMember { node: report.node, member });
         }
     }
 
     /// Orders a node to give up a seat that it reports, although the state does not assign this seat to it.
-    pub(super) fn discharge_stray(&mut self, node: NodeId, member: MemberId) {
+    pub(super) fn remove_stray_member(&mut self, node: NodeId, member: MemberId) {
         let now = self.now.mono;
-        let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::Discharge(member), now));
+        let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));
         let in_group = self.consensus.as_ref().is_some_and(|c| c.membership().contains(member));
         if free && !in_group && self.state.node_of_member(member).is_none() {
-            self.call(Call::Discharge { node, member });
+            self.call(Call::RemoveMember { node, member });
         }
     }
 

@@ -140,7 +140,7 @@ impl Replica {
             return self.reply(ticket, answer);
         }
         if let Some(member) = stray_seat {
-            self.discharge_stray(reporter, member);
+            self.remove_stray_member(reporter, member);
         }
         self.answer_report(ticket, reporter, leave_seat, wall_ms);
     }

@@ -82,12 +82,12 @@ impl Replica {
             return self.reply(key_distribution.ticket, Answer::Unavailable { why });
         }
         for (member, sent) in &mut key_distribution.unconfirmed {
-            let free = self.leading.as_ref().is_some_and(|l| l.may_call(CallKey::Enlist(*member), self.now.mono));
+            let free = self.leading.as_ref().is_some_and(|l| l.may_call(CallKey::AddMember(*member), self.now.mono));
             if let (true, Some(node)) = (free, self.state.node_of_member(*member).map(|n| n.id)) {
                 *sent = true;
                 // The call that gives a node its seat also contains the keyring. A node that already has the seat takes only the new keys
                 // from it.
-                self.call(Call::Enlist { node, member: *member });
+                self.call(Call::AddMember { node, member: *member });
             }
         }
         self.key_distribution = Some(key_distribution);

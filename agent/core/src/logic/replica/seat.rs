@@ -76,7 +76,7 @@ impl Replica {
     }
 
     /// Handles the leader's request to take a seat. A repeated request for the same seat gets the same answer.
-    pub(super) fn handle_enlist(&mut self, ticket: Ticket, from: NodeId, member: MemberId, keyring: Keyring) {
+    pub(super) fn handle_add_member(&mut self, ticket: Ticket, from: NodeId, member: MemberId, keyring: Keyring) {
         let current = self.consensus.as_ref().map(Consensus::member);
         if self.seat_change.is_some() {
             return self.reply(ticket, Answer::Busy);
@@ -89,14 +89,14 @@ impl Replica {
             return self.refuse(ticket, "stale", format!("this node already has the newer seat {}", current.expect("just compared").0));
         }
         self.vacate();
-        self.contact.enlisted_by(from);
+        self.contact.added_by(from);
         self.config.keyring = Some(keyring.clone());
         self.effects.push_back(Effect::Keyring(Some(keyring)));
         self.change_seat(Seat::Take(member), Kind::Take(member), Some(ticket));
     }
 
     /// Handles the leader's request to give up the seat: the leader has removed this node from the group.
-    pub(super) fn handle_discharge(&mut self, ticket: Ticket, member: MemberId) {
+    pub(super) fn handle_remove_member(&mut self, ticket: Ticket, member: MemberId) {
         if self.seat_change.is_some() {
             return self.reply(ticket, Answer::Busy);
         }

@@ -136,18 +136,18 @@ impl Peer for PeerService {
         Ok(Response::new(logs::while_allowed(logs::here(&self.0, &wanted).await?, allowed)))
     }
 
-    async fn enlist(&self, request: Request<v1::EnlistRequest>) -> Result<Response<Done>, Status> {
+    async fn enlist(&self, request: Request<v1::AddMemberRequest>) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "make nodes Raft members")?;
         let request = request.into_inner();
         let member = member(request.member)?;
         let keyring: Keyring = codec::decode(&request.keyring).map_err(|why| refusal::refuse("invalid", format!("keyring: {why}")))?;
-        self.settled(self.0.replica.put(|ticket| Input::Enlist { ticket, from, member, keyring }).await)
+        self.settled(self.0.replica.put(|ticket| Input::AddMember { ticket, from, member, keyring }).await)
     }
 
-    async fn discharge(&self, request: Request<v1::DischargeRequest>) -> Result<Response<Done>, Status> {
+    async fn discharge(&self, request: Request<v1::RemoveMemberRequest>) -> Result<Response<Done>, Status> {
         let from = self.0.authorizer.manager(&request, "end the Raft membership of nodes")?;
         let member = member(request.get_ref().member)?;
-        self.settled(self.0.replica.put(|ticket| Input::Discharge { ticket, from, member }).await)
+        self.settled(self.0.replica.put(|ticket| Input::RemoveMember { ticket, from, member }).await)
     }
 
     async fn renew(&self, request: Request<v1::RenewRequest>) -> Result<Response<v1::RenewReply>, Status> {

@@ -8,9 +8,6 @@ use std::fs;
 pub const PLAIN: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
 /// Hides a folder or file, if it exists. The container needs CAP_SYS_ADMIN to see it again.
-///
-/// # Errors
-/// Text for people.
 pub fn hide(path: &str) -> Result<(), String> {
     let hidden = match fs::symlink_metadata(path) {
         Ok(about) if about.is_dir() => mount("tmpfs", path, "tmpfs", PLAIN | MountFlags::RDONLY, Some(c"size=0")),

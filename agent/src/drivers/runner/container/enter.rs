@@ -48,9 +48,6 @@ pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
 
 /// Starts a program with the user, the folder, the environment and the rights that the container's own program began with. Returns its
 /// process id.
-///
-/// # Errors
-/// Text for people.
 pub fn start_beside(
     node: &NodeInfo,
     task: &TaskFile,

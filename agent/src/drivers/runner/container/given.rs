@@ -13,9 +13,6 @@ const FOLDER: &str = "/dev/.disco-files";
 
 /// Attaches the files. Every user in the container can read them, and none can change them, as with Docker's secrets. Call it after
 /// `pivot_root`.
-///
-/// # Errors
-/// Text for people.
 pub fn attach(files: &[GivenFile]) -> Result<(), String> {
     if files.is_empty() {
         return Ok(());

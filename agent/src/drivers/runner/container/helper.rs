@@ -16,17 +16,11 @@ use std::{
 const WORD: &std::ffi::CStr = c"__container";
 
 /// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
-///
-/// # Errors
-/// Text for people.
 pub fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream), String> {
     start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
 }
 
 /// As [`program`], for a process that stays beside the container, where no program of the container can see it.
-///
-/// # Errors
-/// Text for people.
 pub fn beside() -> Result<(Program, UnixStream), String> {
     let file = File::open("/proc/self/exe").map_err(|error| format!("cannot open the program of this process: {error}"))?;
     start(Arc::new(file.into()), 0, false)

@@ -70,9 +70,6 @@ pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
 }
 
 /// Opens the sources of all mounts. Call it before `pivot_root`.
-///
-/// # Errors
-/// Text for people.
 pub fn open<'a>(mounts: &'a [Attached], places: &Places) -> Result<Vec<Open<'a>>, String> {
     let mut sorted: Vec<&Attached> = mounts.iter().collect();
     // New volumes are locked. Two containers that lock them in the same order cannot wait for each other.
@@ -161,9 +158,6 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
 
 /// Fills a new volume with the files from beside cluster.js, or with those that the image has at its path. Call it after `pivot_root`, and
 /// before any mount is attached.
-///
-/// # Errors
-/// Text for people.
 pub fn fill(open: &mut Open<'_>) -> Result<(), String> {
     match &mut open.source {
         Opened::Tree { unfilled, .. } => {
@@ -174,9 +168,6 @@ pub fn fill(open: &mut Open<'_>) -> Result<(), String> {
 }
 
 /// Attaches an open mount. Call it after `pivot_root`.
-///
-/// # Errors
-/// Text for people.
 pub fn attach(open: Open<'_>) -> Result<(), String> {
     let Attached { path, read_only, .. } = open.mount;
     let Opened::Tree { tree, is_folder, hidden, .. } = open.source else {

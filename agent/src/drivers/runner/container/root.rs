@@ -50,9 +50,6 @@ const HIDDEN: [&str; 12] = [
     "/sys/firmware",
 ];
 /// Afterwards `/` is the image, and of the node's files only the attached ones can be reached.
-///
-/// # Errors
-/// Text for people.
 pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     // Otherwise the mounts below would appear on the node too.
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;

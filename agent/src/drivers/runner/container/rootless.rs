@@ -62,9 +62,6 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
 }
 
 /// In the namespaces of a new container: mounts what every container needs.
-///
-/// # Errors
-/// Text for people.
 pub fn attempt(folder: &str) -> Result<(), String> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
@@ -93,9 +90,6 @@ fn attempt_in(place: &str) -> Result<(), String> {
 
 /// Mounts `/sys` and `/proc` for a container, without paths yet. An ordinary user may do this only while the file systems of the node are
 /// visible, so call it before `pivot_root`.
-///
-/// # Errors
-/// Text for people.
 pub fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let read_only = if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };

@@ -57,9 +57,6 @@ pub fn name_of(number: u16) -> String {
 impl Link {
     /// Connects the network namespace of the process `pid` with this process's own. Takes the number `wanted` if it is free.
     /// `host`: the node's address.
-    ///
-    /// # Errors
-    /// Text for people.
     pub fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
         for number in (0..TRIES).map(|more| wanted.wrapping_add(more)).filter(|number| ![0, u16::MAX].contains(number)) {
             match make_pair(pid, number) {

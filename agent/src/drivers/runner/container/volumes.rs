@@ -76,9 +76,6 @@ pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), Str
 
 /// Opens the folder of a volume. A new volume has to be filled before its use. `volumes`: see [`folder_of`]. The mounts of this
 /// process must be separate from the node's.
-///
-/// # Errors
-/// Text for people.
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
     let path = Path::new(&around).join(name);
@@ -128,9 +125,6 @@ fn unfinished(name: &str) -> String {
 impl Unfilled {
     /// Fills the volume from `content`, or else from the image's folder `from`, if there is one. Then gives it its name. The files of
     /// `content` get the owner of the image's folder, because that is the user who works with them.
-    ///
-    /// # Errors
-    /// Text for people.
     pub fn fill(self, volume: impl AsFd, from: &Path, content: Option<OwnedFd>) -> Result<(), String> {
         let wrong = || format!("fill the volume at {} with the files of the image", from.display());
         let device = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir).map(|about| about.dev());

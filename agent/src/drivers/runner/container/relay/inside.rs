@@ -21,9 +21,6 @@ pub const GATEWAY: Ipv4Addr = veth::GATEWAY;
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.
-///
-/// # Errors
-/// Text for people.
 pub fn set_up() -> Result<(TcpListener, UdpSocket), String> {
     veth::configure_alone(OWN).map_err(cannot("set up its network"))?;
     // As with Docker, an ordinary user may listen on port 80 here.

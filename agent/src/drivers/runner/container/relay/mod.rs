@@ -46,9 +46,6 @@ use std::{
 const FILES_MAX: u64 = 4096;
 
 /// Connects the network of the process `first`, which must be in a user namespace of this user. When this returns, the ports are open.
-///
-/// # Errors
-/// Text for people.
 pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Result<(), String> {
     let port = |door: &Door| RelayPort { at: SocketAddr::new(door.address, door.port).to_string(), udp: door.udp, inside: door.inside };
     let order = RelayOrder { first, host: host.to_string(), ports: doors.iter().map(port).collect() };

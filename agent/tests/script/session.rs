@@ -13,14 +13,14 @@ use serde_json::{Value, json};
 
 /// A host that answers calls at once and records them.
 #[derive(Default)]
-pub struct Desk {
+pub struct Session {
     pub asked: RefCell<Vec<(String, Value)>>,
     pub console: RefCell<Vec<String>>,
     /// Name of the leader, if there is one.
     pub leader: Option<&'static str>,
 }
 
-impl HostOps for Desk {
+impl HostOps for Session {
     fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>> {
         self.asked.borrow_mut().push((op.to_owned(), args));
         Box::pin(async move {
@@ -46,7 +46,7 @@ impl HostOps for Desk {
     }
 }
 
-impl Desk {
+impl Session {
     pub fn operations(&self) -> Vec<String> {
         self.asked.borrow().iter().map(|(op, _)| op.clone()).collect()
     }
@@ -65,17 +65,17 @@ pub fn memory(files: &[(&str, &str)]) -> Modules {
 }
 
 /// Loads client.js and calls `bootstrap()`.
-pub async fn bootstrap(options: ScriptOptions, desk: &Desk) -> Result<Value, ScriptError> {
+pub async fn bootstrap(options: ScriptOptions, session: &Session) -> Result<Value, ScriptError> {
     let mut host = ScriptHost::start(options).await?;
-    host.load("client.js", desk).await?;
-    host.call("bootstrap", Vec::new(), desk).await
+    host.load("client.js", session).await?;
+    host.call("bootstrap", Vec::new(), session).await
 }
 
 /// Runs a client.js with this source. Returns its result or the error message, and the host with the recorded calls.
-pub fn seen(source: &str) -> (Result<Value, String>, Desk) {
-    let desk = Desk::default();
-    let result = smol::block_on(bootstrap(options(memory(&[("client.js", source)])), &desk));
-    (result.map_err(|e| e.to_string()), desk)
+pub fn seen(source: &str) -> (Result<Value, String>, Session) {
+    let session = Session::default();
+    let result = smol::block_on(bootstrap(options(memory(&[("client.js", source)])), &session));
+    (result.map_err(|e| e.to_string()), session)
 }
 
 pub fn body(statements: &str) -> String {
