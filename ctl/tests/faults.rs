@@ -1,4 +1,4 @@
-//! Kills real daemons and checks what the README promises after each failure.
+//! Kills real daemons and checks what docs/figures.md promises after each failure.
 
 mod common;
 

@@ -3,7 +3,7 @@
 This program starts all parts on loopback addresses of their own and creates four users. Then it prints the environment variables
 that a client needs, one NAME=value per line, and `ready`. It ends, with all parts, when its standard input ends.
 
-  AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in README.md
+  AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in docs/aws.md
   ADMIN_..., NOBODY_...                      credentials of a user with all permissions, and of one without any
   PASSER_...                                 credentials of a user for `role: "name"`: the only permission for IAM is iam:PassRole
   AWS_REGION, AWS_DEFAULT_REGION             the region of all parts

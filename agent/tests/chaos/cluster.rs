@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for the cluster to be healthy after the last repair: ten times the duration that the README states for an idle machine.
+/// Time limit for the cluster to be healthy after the last repair: ten times the duration that docs/figures.md states for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 /// Time limit for one request to one node. A healthy node on a quiet machine answers in milliseconds.
 const PATIENCE: Duration = Duration::from_secs(2);

@@ -55,7 +55,9 @@ pub struct ListedCopy<'a> {
 pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
-        all.extend(place.earlier.iter().map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
+        // After `disco restore`, the newest copy is among the earlier ones, too.
+        let earlier = place.earlier.iter().filter(|copy| copy.at_ms != place.at_ms);
+        all.extend(earlier.map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
         all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
     }
     all.sort_by_key(|copy| copy.at_ms);

@@ -77,7 +77,9 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     // Otherwise the loop above would not prove that the pause helps.
     project.write("cluster.js", &script("0"));
     project.ok(&["apply", "--yes"]);
-    let broken = (1..=40).find_map(|round| Some((round, try_copy(&project, &shared, copies + round).err()?)));
+    // Only an answer of PostgreSQL shows that a copy is broken: `disco exec` may fail for other reasons.
+    let is_answer = |why: &String| ["sound = ", "FATAL", "PANIC", "ERROR"].iter().any(|word| why.contains(word));
+    let broken = (1..=40).find_map(|round| Some((round, try_copy(&project, &shared, copies + round).err().filter(is_answer)?)));
     let (round, why) = broken.expect("40 copies without a pause are all sound");
     println!(
         "copy {round} without a pause was broken: {:?}",

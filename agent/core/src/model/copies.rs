@@ -137,8 +137,8 @@ impl Repository {
     /// The snapshot of the copy with this time, or of the newest copy. Its id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
         let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
-        let earlier = || self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
-        newest.map(|copy| copy.snapshot.clone()).or_else(earlier)
+        let earlier = self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
+        earlier.or_else(|| newest.map(|copy| copy.snapshot.clone()))
     }
 
     /// The time of the newest copy.

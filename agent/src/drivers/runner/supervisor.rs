@@ -298,7 +298,7 @@ impl Supervisor {
             };
             self.reply(Reply::Found { order: Box::new(task.order), event });
         }
-        self.reply(Reply::AllFound);
+        self.reply(Reply::AllFound { has_leases: true });
         for (number, running) in &self.running {
             running.listening.iter().for_each(|ports| self.tell(*number, TaskEvent::Listening(ports.clone())));
             running.checks.iter().flat_map(Checks::summary).for_each(|event| self.tell(*number, event));

@@ -370,7 +370,12 @@ pub enum Reply {
     },
     /// Every known task was reported.
     #[n(1)]
-    AllFound,
+    AllFound {
+        /// The runner understands `TaskCall::Lease`. An older one ends the connection at this call.
+        #[n(0)]
+        #[cbor(default)]
+        has_leases: bool,
+    },
     #[n(2)]
     Task {
         #[n(0)]

@@ -60,6 +60,8 @@ pub(super) struct Client {
     found: bool,
     /// Failures since the runner last answered.
     failures: u32,
+    /// See `Reply::AllFound`.
+    has_leases: bool,
 }
 
 /// Why a conversation with the runner is over.
@@ -84,7 +86,20 @@ impl Client {
         // Begin at a random id, not at 0: the runner compares each id with the ids of earlier daemons.
         let last_id = u64::from_be_bytes(pki::random_bytes());
         let (known, open) = (BTreeMap::new(), BTreeMap::new());
-        let client = Client { place, node, spawner, report, logs, fetches, known, open, last_id, found: !some_recorded, failures: 0 };
+        let client = Client {
+            place,
+            node,
+            spawner,
+            report,
+            logs,
+            fetches,
+            known,
+            open,
+            last_id,
+            found: !some_recorded,
+            failures: 0,
+            has_leases: false,
+        };
         if client.found {
             client.fetches.begin_to_clean_up();
             (client.report)(Input::TasksFound { orders: Vec::new() });
@@ -207,7 +222,21 @@ impl Client {
         }
     }
 
-    async fn send(&self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
+    async fn send(&mut self, writer: &mut &Async<UnixStream>, id: u64, call: TaskCall) -> io::Result<()> {
+        match &call {
+            _ if self.has_leases => {}
+            TaskCall::Lease { .. } => {
+                self.open.remove(&id);
+                return Ok(());
+            }
+            TaskCall::Start { order, .. } if order.spec.container.as_ref().is_some_and(|container| container.lease_ms.is_some()) => {
+                self.open.remove(&id);
+                let why = "the runner (the process that runs tasks) is too old for `on_loss`: `disco upgrade` replaces it".into();
+                self.tell(order.number, TaskEvent::NotStarted { why });
+                return Ok(());
+            }
+            _ => {}
+        }
         let image = self.fetches.config_for(&call).await;
         wire::send(writer, &Request::Call { id, call, image }).await
     }
@@ -218,7 +247,10 @@ impl Client {
         loop {
             match replies.recv().await {
                 Err(_) => return false,
-                Ok(Reply::AllFound) => break,
+                Ok(Reply::AllFound { has_leases }) => {
+                    self.has_leases = has_leases;
+                    break;
+                }
                 Ok(Reply::Found { order, event }) => {
                     if let Some(container) = &order.spec.container {
                         self.fetches.uses(order.number, container.digests());
@@ -268,7 +300,7 @@ impl Client {
                     self.prune_logs();
                 }
             }
-            Reply::Found { .. } | Reply::AllFound => {}
+            Reply::Found { .. } | Reply::AllFound { .. } => {}
         }
     }
 

@@ -32,7 +32,8 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
 /// How a person goes on with the first volume of a lost node that has a copy. `disco volume ls` shows all.
 pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
     input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
-        let at_ms = input.state.copies_elsewhere(volume).filter_map(|copies| copies.at_ms()).max()?;
+        let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
+        let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
         let age = rough(input.stamp_ms().saturating_sub(at_ms));
         Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` goes on with it"))
     })
@@ -56,7 +57,11 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    let failed = repositories().filter(|copies| !copies.problem.is_empty()).max_by_key(|copies| copies.changed_ms);
+    // A problem from before the loss is that of a copy, not of a restore.
+    let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
+    let failed = repositories()
+        .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
+        .max_by_key(|copies| copies.changed_ms);
     if let Some(failed) = failed.filter(|failed| input.waited_ms(failed.changed_ms) < loss.after_ms) {
         return Err(format!("the last attempt has failed: {}", failed.problem));
     }

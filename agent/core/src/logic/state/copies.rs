@@ -161,8 +161,10 @@ impl State {
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
         // Of two repositories with recent copies, the earlier one stays. Otherwise two quick changes of the place would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
-            let is_recent = now < copies.changed_ms.saturating_add(recent_ms);
-            (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { copies.changed_ms })
+            // Not `changed_ms`: a restore from an old repository changes that, too.
+            let at_ms = copies.at_ms().unwrap_or_default();
+            let is_recent = now < at_ms.saturating_add(recent_ms);
+            (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { at_ms })
         };
         let oldest = filled().filter(|(other, _)| *other != number).min_by_key(worth).map(|(oldest, _)| oldest);
         if filled().count() > REPOSITORIES_PER_VOLUME_MAX

@@ -10,7 +10,7 @@ use crate::{
         codec,
         command::KINDS_KNOWN,
         container::MountSource,
-        copies::{CopyRecord, LATEST, Repository},
+        copies::{CopyRecord, EarlierCopy, LATEST, Repository},
         ids::{ClusterId, MemberId, NodeId},
         node::NodeState,
         project::Project,
@@ -179,7 +179,8 @@ impl State {
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
-            // The old cluster may have made further copies after the backup.
+            // The old cluster may have made further copies after the backup. `--at` must not get one of these.
+            copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
             copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
             (copies.is_due, copies.failures, copies.problem) = Default::default();
         }
