@@ -137,7 +137,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         return Err(Failure::negative("nothing was removed"));
     }
     let reply = give_up(&mut session, volume).await.map_err(|e| e.failure(what))?;
-    let back = if stays || !has_data { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
+    let back =
+        if stays || !has_data { String::new() } else { format!("; `disco volume restore {}` brings it back", screen::numbered(volume)) };
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 

@@ -41,7 +41,9 @@ pub fn play_in(world: &mut World) {
         world.look_who_leads();
     }
     world.heal();
-    let launched = world.cloud.by_operation.len() as u32;
+    // Until their upgrade is finished, clusters of earlier releases count refused launches for the hourly limit.
+    let refused = if world.options.older_build { world.cloud.refused.len() } else { 0 };
+    let launched = (world.cloud.by_operation.len() + refused) as u32;
     let nodes = world.rng.between(1, world.options.nodes_max.into()) as u32;
     world.note(20, nodes.into(), || format!("all faults have ended; {nodes} nodes are wanted"));
     world.workload.settle(nodes, launched);
@@ -178,11 +180,12 @@ impl World {
             let instances: Vec<_> = state.instances.values().filter(|instance| !instance.ended()).collect();
             return Some(format!("{launched} nodes on instances and {by_hand} others, {desired} are wanted; {instances:?}"));
         }
-        let hidden = state.nodes.values().filter(|node| self.is_hidden(node.id)).count();
+        let hidden = state.nodes.values().filter(|node| node.admitted == Role::Manager && self.is_hidden(node.id)).count();
         let able = state.nodes.values().filter(|node| node.admitted == Role::Manager && !self.is_hidden(node.id)).count();
         let odd = if able % 2 == 1 { able } else { able.saturating_sub(1) };
         let wanted = odd.min(self.workload.managers as usize);
-        let least = (self.workload.managers as usize).min((desired as usize).saturating_sub(hidden));
+        // The cluster launches no machine in place of one that cannot be called.
+        let least = (self.workload.managers.min(desired) as usize).saturating_sub(hidden);
         if able < least {
             return Some(format!("{able} nodes may vote, {least} are wanted"));
         }

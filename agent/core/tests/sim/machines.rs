@@ -21,6 +21,8 @@ use std::collections::{BTreeMap, BTreeSet};
 const DRIFT: u64 = 10;
 /// Memory above this size does not make a node a better manager.
 const MEMORY_COUNTS_MAX: u64 = 4 << 30;
+/// The time stamps of entries that are committed together rarely differ by more than this.
+const COMMITTED_TOGETHER_MS: u64 = 500;
 
 /// From this kind of command on, a refused launch does not count.
 const KIND_OF_REFUSALS: u32 = 6;
@@ -228,7 +230,9 @@ impl World {
         let memory = |host: usize| self.machines[host].memory().min(MEMORY_COUNTS_MAX);
         // The voter's zone alone may be a reason to replace it, and so may be that it cannot be called.
         let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id) || self.was_not_reached(goes.id);
-        if self.machines[better].lie.is_some() && calm(goes) && calm(comes) && !has_reason && self.leader() != Some(worse) {
+        // The state may include entries that were committed together with the change, and one of them may end the voter's loss.
+        let was_lost = goes.reason == "it sends messages again" && goes.since_ms + COMMITTED_TOGETHER_MS > state.stamp_ms;
+        if self.machines[better].lie.is_some() && calm(goes) && calm(comes) && !has_reason && !was_lost && self.leader() != Some(worse) {
             assert!(memory(better) > memory(worse), "violation: n{worse} lost its seat only because n{better} claims to have more memory");
         }
     }
