@@ -240,7 +240,7 @@ impl Cluster {
         self.command(args).stdin(Stdio::null()).output().map_err(|source| file_error("run", &self.bin().join("disco"), source))
     }
 
-    /// `disco` with these arguments, not started.
+    /// Builds a `disco` command with these arguments, but does not start it.
     pub fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(self.bin().join("disco"));
         command.args(args).current_dir(self.dir()).env_remove("DISCO_DIR").env_remove("DISCO_DISCOD");

@@ -1,8 +1,9 @@
-//! A replacement for EC2 on a loopback address, whose machines are processes. The replacement supports only the requests that a leader
-//! needs to launch nodes.
+//! A replacement for EC2 that listens on a loopback address and launches processes instead of machines. The replacement supports only the
+//! requests that a leader needs to launch nodes.
 //!
 //! The replacement does not check signatures, and refuses all actions except three. This is enough to measure the leader's memory: the EC2
-//! client has its own tests. As its user data requires, a launched machine becomes a node that runs the same program.
+//! client has its own tests. A launched machine becomes a node with the configuration from its user data, and runs the same program as the
+//! first node.
 
 use crate::cluster::copy_program;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
@@ -20,7 +21,7 @@ use std::{
 
 /// The largest request body.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// The last numbers of the machines' addresses begin here. The cluster's own nodes have lower numbers.
+/// The last octet of a launched machine's address is counted up from this number. The cluster's own nodes have lower numbers.
 const FIRST_HOST: usize = 200;
 
 /// The service. It answers for as long as the program runs.
@@ -99,7 +100,8 @@ impl Ec2 {
     }
 }
 
-/// Starts the node of a folder with `discod` and `disco.toml`, with credentials that this EC2 accepts, and writes its `pid` file.
+/// Starts a node from a folder that contains `discod` and `disco.toml`, and writes the node's `pid` file. The node gets credentials that
+/// this EC2 accepts.
 ///
 /// # Errors
 /// The node does not start.

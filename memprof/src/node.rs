@@ -75,7 +75,7 @@ impl Program {
     fn of(pid: u32) -> Option<Program> {
         let file = fs::metadata(format!("/proc/{pid}/exe")).ok()?;
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
-        // The kernel adds this to the path of a file that was replaced, for example by an upgrade.
+        // The kernel adds the suffix ` (deleted)` to the path of a file that was replaced, for example by an upgrade.
         let path = path.to_str().and_then(|path| path.strip_suffix(" (deleted)")).map_or(path.clone(), PathBuf::from);
         Some(Program { file: (file.dev(), file.ino()), path, mounts: fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()? })
     }
@@ -119,7 +119,8 @@ fn helpers(root: u32) -> Vec<u32> {
 enum Children {
     /// The kernel lists them for each thread (CONFIG_PROC_CHILDREN, which Debian's kernel has).
     Listed,
-    /// All processes of the machine by their parent, for kernels without these lists. This costs much more time for each sample.
+    /// All processes of the machine, grouped by parent. This is the fallback for kernels that do not list children. This costs much more
+    /// time for each sample.
     Found(BTreeMap<u32, Vec<u32>>),
 }
 
@@ -152,8 +153,8 @@ impl Children {
     }
 }
 
-/// A `discod` from another file is an instance that this node is starting and that has no session of its own yet. This instance has its own
-/// sampler.
+/// Whether the process runs a different `discod` file from the root's. Such a process is an instance that this node is starting, and has no
+/// session of its own yet. That instance has its own sampler.
 fn is_other_node(root: u32, pid: u32) -> bool {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     program(pid).is_some_and(|exe| exe.ends_with(DAEMON) && Some(&exe) != program(root).as_ref())
@@ -199,7 +200,7 @@ mod tests {
         process::{Child, Command},
     };
 
-    /// A process of this test, which ends with it.
+    /// A child process that is killed when the test ends.
     struct Sleeper(Child);
 
     impl Sleeper {

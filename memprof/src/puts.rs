@@ -24,7 +24,7 @@ const VALUE: [u8; 64] = [b'x'; 64];
 const VALUE_BASE64: &str = "eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eHh4eA==";
 const WAIT_MAX: Duration = Duration::from_secs(10);
 
-/// Writes to Disco's node at `address` for the time `lasting`.
+/// Writes to the Disco node at `address` until `lasting` has elapsed.
 ///
 /// # Errors
 /// The certificate or key cannot be used. Refused writes are in the report.
@@ -61,7 +61,7 @@ pub fn disco(address: &str, identity: &Identity, lasting: Duration) -> Result<Re
     Ok(tally.report(began.elapsed()))
 }
 
-/// Writes to etcd's member at `address` (`host:port`) for the time `lasting`.
+/// Writes to the etcd member at `address` (`host:port`) until `lasting` has elapsed.
 pub fn etcd(address: &str, lasting: Duration) -> Report {
     let began = Instant::now();
     let mut all = Tally::default();

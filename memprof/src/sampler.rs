@@ -2,8 +2,8 @@
 //!
 //! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. So VmRSS is inexact, and too high for a
 //! daemon whose script executor runs the same program. `smaps_rollup` walks the page tables: PSS gives each process its share of a shared
-//! page, and the sum over a process tree is the memory that the machine really needs for it. That sum is the *footprint*. Every user may
-//! read these files of its own processes.
+//! page, and the sum over a process tree is the memory that the machine really needs for it. That sum is the *footprint*. No privileges are
+//! needed: users may read these files for their own processes.
 
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
@@ -109,7 +109,7 @@ impl Sample {
         for pid in node.others() {
             // A helper that has ended in the meantime is not included.
             let read = Process::read(pid);
-            // A process that was a helper when it was found may have become an instance before it was read.
+            // Check again: a process that was found as a helper may have become a separate instance since then.
             if let Ok(process) = read
                 && !node.is_other(pid)
             {
@@ -160,7 +160,7 @@ pub struct Measured {
     pub anonymous: u64,
     /// Median of these sums, in bytes. This figure varies least, so it shows even a small leak.
     pub anonymous_median: u64,
-    /// VmHWM of the root, in bytes: its peak since it started, also between two samples.
+    /// VmHWM of the root, in bytes: its peak since it started, including peaks between two samples.
     pub peak: u64,
     /// Largest number of threads of the root.
     pub threads: u64,
@@ -168,7 +168,7 @@ pub struct Measured {
     pub processes: usize,
     /// CPU time of the root, in percent of one core.
     pub cpu_percent: f64,
-    /// Wake-ups of the root a second.
+    /// Wake-ups of the root per second.
     pub wakeups_per_second: f64,
 }
 

@@ -52,8 +52,9 @@ pub enum StartsError {
     Failed(String),
 }
 
-/// Milliseconds from request to running for each of `count` starts, sorted. `image` is the archive of an image, which needs a program
-/// `date` that knows `%N`. Then each task is a container of this image. The first start is not counted, because it also unpacks the image.
+/// Milliseconds from request to running for each of `count` starts, sorted. If `image` names the archive of an image, each task is a
+/// container of that image. The image needs a `date` program that supports `%N`. With an image, one extra start comes first and is not
+/// counted, because it also unpacks the image.
 ///
 /// # Errors
 /// The cluster cannot be made, or a task does not start within 30 s.
@@ -94,7 +95,7 @@ pub fn measure(bin_dir: &Path, image: Option<&Path>, count: usize) -> Result<Vec
     Ok(took)
 }
 
-/// The times that tasks wrote to their logs: since 1970, by the clock of their machine.
+/// The timestamps that tasks wrote to their logs. Each is the time since 1970 on the clock of the task's machine.
 fn stamps(cluster: &Cluster) -> Vec<Duration> {
     let stamp = |log: PathBuf| fs::read_to_string(log.join("log")).ok()?.trim().parse().ok().map(Duration::from_nanos);
     inside(cluster, "data/logs").into_iter().filter_map(stamp).collect()

@@ -24,7 +24,7 @@ pub fn serve(address: &str) -> io::Result<()> {
     let listener = TcpListener::bind(address)?;
     loop {
         let (stream, _) = listener.accept()?;
-        // A client that ends early is no problem of the server.
+        // Ignore errors: it does not matter to the server if a client disconnects early.
         thread::spawn(move || answer(&stream));
     }
 }

@@ -1,7 +1,7 @@
 //! Compares a measurement with its budget: the memory that a node takes, and the memory that repeated work leaves behind.
 //!
-//! The limits are in `budgets.toml` and not in code, so that a change of the promised memory is easy to see. Other programs on the
-//! machine change times, CPU shares and medians, but hardly the memory. So only memory can make a test fail.
+//! The limits are in `budgets.toml` and not in code, so that a change of the promised memory is easy to see. Other programs on the machine
+//! affect times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
 
 use crate::sampler::Measured;
 use serde::Deserialize;
@@ -11,7 +11,8 @@ use std::{collections::BTreeMap, fmt};
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget of a peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The only peak that may be higher, and its highest budget: the process that copies a volume keeps the index of its repository in memory.
+/// The name and the highest budget of the only peak that may exceed `PEAK_MAX`. The process that copies a volume needs more, because it
+/// keeps the index of the repository in memory.
 const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
 /// How much anonymous memory may grow because of repeated work, in bytes. More than this counts as endless growth.
 const GROWTH_MAX: u64 = 262_144;

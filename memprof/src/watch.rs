@@ -28,7 +28,7 @@ pub struct Watch {
 
 enum Subject {
     Process(u32),
-    /// The processes that the `pid` files of a project folder's instances name, including later ones.
+    /// The processes of a project folder's instances, found through their `pid` files. This includes instances that start later.
     Project(PathBuf),
 }
 
@@ -38,7 +38,7 @@ impl Watch {
         Watch::start(name, Subject::Process(pid))
     }
 
-    /// Watches each `local` instance of a project folder (`DIR/.disco/instances/*/pid`), including later ones.
+    /// Watches each `local` instance of a project folder (`DIR/.disco/instances/*/pid`), including instances that start later.
     pub fn project(name: &str, dir: &Path) -> Watch {
         Watch::start(name, Subject::Project(dir.to_owned()))
     }
@@ -85,7 +85,8 @@ impl Drop for Watch {
     }
 }
 
-/// Runs `work` while each instance of a project folder is sampled, including those that it starts. Returns name, process id and figures.
+/// Runs `work` while each instance of a project folder is sampled, including instances that `work` starts. Returns name, process id and
+/// figures.
 ///
 /// For a process that ran before this call, `peak` is the peak since the call.
 pub(crate) fn during<T>(project: &Path, work: impl FnOnce() -> T) -> (T, Vec<(String, u32, Measured)>) {

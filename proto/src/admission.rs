@@ -52,7 +52,7 @@ impl Admission {
     pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
-        // A TLS handshake takes memory too. So while memory is short, refuse all new connections if known callers take all their places.
+        // A TLS handshake takes memory too. So while memory is short, refuse all new connections if all places for known callers are taken.
         if is_short && table.count(Stage::Known) >= capacity.known {
             return None;
         }

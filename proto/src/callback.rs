@@ -1,8 +1,8 @@
-//! Connections to a node that cannot be called, for example because it is behind a router.
+//! Connections to a node that cannot accept incoming connections, for example because it is behind a router.
 //!
 //! The client asks that node for a connection, over a stream that the node has opened. The node then connects to the client's port, and
 //! sends `CALLBACK_GREETING` and the id from the request. After that, the two change roles: the client begins the TLS handshake, and the
-//! node serves the connection as if it had accepted it. So the id only finds the waiting client. TLS proves who is at the other end.
+//! node serves the connection as if it had accepted it. The id serves only to find the waiting client. TLS proves who is at the other end.
 
 use std::{
     collections::BTreeMap,
@@ -47,7 +47,8 @@ impl fmt::Debug for Callbacks {
 }
 
 impl Callbacks {
-    /// Answers the request `id` of the node at `address`. The server that has these callbacks in its limits serves the connection.
+    /// Answers the request `id` of the node at `address`. The connection is then served by the server whose `ServerLimits` contain this
+    /// `Callbacks` value.
     ///
     /// # Errors
     /// The address cannot be reached.

@@ -86,7 +86,7 @@ struct Shared {
 
 enum Target {
     Tcp(Arc<ClientConfig>),
-    /// The other node makes the connection, when it gets an id over this sender.
+    /// The other node opens the connection when it receives an id through the `Sender`.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
@@ -118,8 +118,8 @@ impl Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
     }
 
-    /// A channel to a node that cannot be called at `address`. `requests` leads to that node, which answers with
-    /// [`Callbacks::call_back`]. `callbacks`: those of this process's own port.
+    /// A channel to a node that cannot accept connections at `address`. Ids sent to `requests` reach that node, which answers with
+    /// [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
     pub fn by_callback(
         spawner: Spawner,
         address: String,

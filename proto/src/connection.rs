@@ -141,8 +141,8 @@ where
 }
 
 impl<S> Answerer<S> {
-    /// Why this request is refused, if it is. The server asks this before it reads the body, because the body takes the memory. Requests
-    /// between nodes pass even if no memory is left.
+    /// Why this request is refused, if it is. The server checks this before it reads the body, because the body is what takes memory.
+    /// Requests between nodes pass even if no memory is left.
     fn refusal(&self, path: &str) -> Option<Refusal> {
         let is_anonymous = is_anonymous(&self.caller);
         if is_anonymous && !needs_no_certificate(path) {

@@ -6,7 +6,7 @@ use smol::Async;
 
 use crate::explain::explain;
 
-/// Tries each address of the host. The error is the reason of the last attempt, for people. The caller limits the time.
+/// Tries each address of the host. The error is a message for people that says why the last attempt failed. The caller limits the time.
 pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
     let mut why = "no such host".to_owned();
     for address in resolve(address).await? {

@@ -34,7 +34,7 @@ pub(crate) enum Stage {
 /// Connections of one party are counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
-    /// All callers from one source that have no number.
+    /// All callers that connect from one source and that the service has not given a number.
     Source(Source),
     /// One caller, by the number that the service gave it.
     Caller(u64),
@@ -92,7 +92,7 @@ enum Protection {
     Busy,
 }
 
-/// There is no place for this connection: it may not replace another one, or another one has replaced it.
+/// There is no place for this connection: either it is not allowed to evict any other connection, or it has been evicted itself.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Full;
 

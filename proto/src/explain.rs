@@ -7,7 +7,7 @@ use std::{error::Error, io};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
 
-/// How the text begins if this side rejected the peer's certificate, except for an expired one.
+/// The beginning of the text if this side rejected the peer's certificate for any reason other than expiry.
 pub const WE_REJECTED_PEER_CERTIFICATE: &str = "its certificate is refused";
 /// How the text begins if the peer rejected our certificate.
 pub const PEER_REJECTED_OUR_CERTIFICATE: &str = "it refuses our certificate";

@@ -19,7 +19,7 @@ pub struct ServerLimits {
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
-    /// Connections from and to nodes that cannot be called.
+    /// Handles callbacks, which connect to nodes that cannot accept incoming connections. Covers both requesting and answering them.
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
@@ -27,9 +27,9 @@ pub struct ServerLimits {
     pub streams_per_connection_max: u32,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
-    /// Close a connection after this long without an open request, if it has not sent one yet or the server does not know the caller.
+    /// Close a connection after this long without an open request, if it has never sent a request or the server does not know the caller.
     pub first_request_timeout: Duration,
-    /// The same for known callers that have sent a request.
+    /// Like `first_request_timeout`, for known callers that have sent a request.
     pub idle_timeout: Duration,
     /// A request that does not stream is answered within this time, if necessary with DEADLINE_EXCEEDED.
     pub request_timeout: Duration,
@@ -41,7 +41,8 @@ pub struct ServerLimits {
     pub ping_timeout: Duration,
     /// Says how much memory is free. The less there is, the fewer connections and requests the server accepts.
     pub free_memory: CheckFreeMemory,
-    /// `connections_max` while memory is short. The three limits after `connections_max` are then a quarter of the usual ones.
+    /// Replaces `connections_max` while memory is short. `awaiting_client_hello_max`, `handshakes_max` and `unknown_callers_max` are then
+    /// reduced to a quarter.
     pub connections_when_short: usize,
 }
 

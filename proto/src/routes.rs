@@ -33,7 +33,7 @@ pub struct Routes {
 }
 
 impl Routes {
-    /// No services yet. `limits` has the limits on message size.
+    /// Creates routes without any services. `limits` sets the maximum message size.
     pub fn new(limits: &ServerLimits) -> Routes {
         Routes { message_bytes_max: limits.message_bytes_max, handlers: Arc::new(Vec::new()) }
     }

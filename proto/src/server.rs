@@ -73,7 +73,7 @@ impl Listener {
         Ok(Listener::Unix(listener))
     }
 
-    /// The address of a TCP listener. If port 0 was asked for, it has the port that the system chose.
+    /// The address of a TCP listener. If the caller asked for port 0, the address has the port that the system chose.
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
             Listener::Tcp(listener, _) => listener.get_ref().local_addr().ok(),
@@ -82,7 +82,7 @@ impl Listener {
     }
 }
 
-/// Accepts connections until the future is dropped. Open connections run on `spawner`, and continue after that.
+/// Accepts connections until the future is dropped. Open connections run on `spawner`, and outlive the future.
 ///
 /// # Errors
 /// The listening socket itself is broken.
@@ -118,7 +118,7 @@ where
 async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, SocketAddr)> {
     loop {
         let socket = limits.callbacks.next_made().await;
-        // Without an address, the connection has ended already.
+        // If the socket has no peer address, the connection has already ended.
         if let Ok(address) = socket.get_ref().peer_addr() {
             return Ok((socket, address));
         }

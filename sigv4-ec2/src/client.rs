@@ -107,7 +107,7 @@ impl Builder {
         self
     }
 
-    /// Uses another clock than the machine's.
+    /// Uses this clock instead of the machine's clock.
     pub fn clock(mut self, clock: impl Clock + 'static) -> Builder {
         self.clock = Arc::new(clock);
         self
@@ -186,7 +186,7 @@ impl Client {
     /// The time limit for one call with all its attempts, unless [`Builder::time_limit`] sets another limit.
     pub const CALL_TIME_MAX: Duration = CALL_TIME_MAX;
 
-    /// Begins a client for a region. Settings that the caller does not make come from the environment: see [`Environment`].
+    /// Returns a builder for a client in this region. Settings that the caller leaves unset come from the environment: see [`Environment`].
     pub fn builder(region: impl Into<String>) -> Builder {
         Builder {
             region: region.into(),
@@ -237,7 +237,7 @@ impl Client {
         Ok(Form::new(action, IAM_VERSION))
     }
 
-    /// The time at which a call that begins now must end, on the clock's [`Clock::since_start`].
+    /// The time at which a call that begins now must end, as a value of [`Clock::since_start`].
     pub(crate) fn deadline(&self) -> Duration {
         self.shared.clock.since_start().saturating_add(self.shared.time_limit)
     }
@@ -269,7 +269,7 @@ impl Client {
         self.ask(form, repeat, |_| Ok(()))
     }
 
-    /// Sends a request to IAM and reads what is inside `<ActionResult>`, or the answer itself if it has none.
+    /// Sends a request to IAM and reads what is inside `<ActionResult>`, or the whole answer if that element is missing.
     pub(crate) fn ask_iam<V>(
         &self,
         form: &Form,
@@ -386,7 +386,7 @@ impl Client {
         time::rfc3339(self.now())
     }
 
-    /// The service's time; this machine's time as long as no difference is known.
+    /// The service's time. This equals this machine's time until the client learns that the two clocks differ.
     fn now(&self) -> SystemTime {
         let skew = self.shared.skew_secs.load(Ordering::Relaxed);
         let by = Duration::from_secs(skew.unsigned_abs());
@@ -428,7 +428,7 @@ fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
 }
 
 /// Reads `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other answer, the error contains the HTTP status. Route 53 puts
-/// the reasons against a change into `<Messages>`. EC2 Instance Connect answers in JSON, with the code in `__type`.
+/// its reasons for refusing a change into `<Messages>`. EC2 Instance Connect answers in JSON, with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));

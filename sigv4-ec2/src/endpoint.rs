@@ -8,7 +8,7 @@
 pub(crate) struct Endpoint {
     /// The whole address, with a path.
     pub(crate) url: String,
-    /// The region in the signature. It may differ from the chosen one: IAM has one region for each partition.
+    /// The region in the signature. It may differ from the client's region: IAM has one region for each partition.
     pub(crate) region: String,
     /// For example `ec2` or `iam`.
     pub(crate) service: &'static str,
@@ -65,7 +65,8 @@ pub(crate) fn iam(region: &str, custom: Option<&str>) -> Endpoint {
     Endpoint { url, region: partition.iam_region.to_owned(), service: "iam" }
 }
 
-/// Route 53 has one address and one region for all zones. Partitions other than `aws` have other ones, which `custom` can name.
+/// Route 53 has one address and one region for all zones. Partitions other than `aws` have different ones. `custom` replaces the address,
+/// but not the region.
 pub(crate) fn route53(custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(|| "https://route53.amazonaws.com/".to_owned(), with_path);
     Endpoint { url, region: "us-east-1".to_owned(), service: "route53" }

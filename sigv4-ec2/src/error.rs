@@ -73,7 +73,7 @@ pub enum Error {
         /// Which places were searched, and what was found there.
         source: CredentialsError,
     },
-    /// The request cannot be signed, because the endpoint is no valid address.
+    /// The request cannot be signed, because the endpoint is not a valid address.
     #[error("{action} cannot be signed")]
     Sign {
         /// The API's name of the operation.
@@ -141,8 +141,8 @@ impl Error {
     }
 }
 
-/// Whether the service itself failed. It also uses 500 when it has no machines left and 503 when it gets too many requests. In these two
-/// cases, the service changed nothing, and the error code says so.
+/// Whether the service itself failed. The status alone does not show this: the service also answers 500 when it has no machines left, and
+/// 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
 pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
@@ -249,23 +249,23 @@ codes! {
     InvalidParameterCombination = "InvalidParameterCombination",
     /// A parameter is missing.
     MissingParameter = "MissingParameter",
-    /// There is no such instance, or not yet.
+    /// The instance does not exist, or is not visible yet.
     InstanceNotFound = "InvalidInstanceID.NotFound",
-    /// The text is no instance id.
+    /// The text is not an instance id.
     InstanceMalformed = "InvalidInstanceID.Malformed",
     /// There is no such image.
     ImageNotFound = "InvalidAMIID.NotFound",
-    /// The text is no image id.
+    /// The text is not an image id.
     ImageMalformed = "InvalidAMIID.Malformed",
     /// There is no such key pair.
     KeyPairNotFound = "InvalidKeyPair.NotFound",
     /// A key pair of this name exists already.
     KeyPairDuplicate = "InvalidKeyPair.Duplicate",
-    /// The text is no public key.
+    /// The text is not a public key.
     KeyFormat = "InvalidKey.Format",
-    /// There is no such security group, or not yet.
+    /// The security group does not exist, or is not visible yet.
     GroupNotFound = "InvalidGroup.NotFound",
-    /// There is no security group with this id, or not yet.
+    /// No security group has this id, or the group is not visible yet.
     GroupIdNotFound = "InvalidGroupId.NotFound",
     /// A security group of this name exists already.
     GroupDuplicate = "InvalidGroup.Duplicate",

@@ -1,6 +1,7 @@
-//! The four calls of S3 that keep files: PutObject, GetObject, ListObjectsV2 and DeleteObject (Amazon S3 API Reference).
+//! The four S3 calls that are needed to store files: PutObject, GetObject, ListObjectsV2 and DeleteObject (Amazon S3 API Reference).
 //!
-//! The bucket's name is a part of the path, which other storages with this API understand too. All four calls can be repeated without harm.
+//! The bucket's name is part of the URL's path, because other S3-compatible services understand that form too. All four calls can be
+//! repeated without harm.
 
 use crate::{
     Credentials, Request, Scope, Style, http,
@@ -20,7 +21,7 @@ const STYLE: Style = Style { encode_path_twice: false, normalize_path: false, bo
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
 /// The waits before the second attempt and the later ones, in seconds.
 const WAITS: [u64; 3] = [1, 3, 9];
-/// Objects in one page of a list, and the length of such a page or of an error.
+/// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page, and of an error response.
 const PAGE: u32 = 200;
 const TEXT_BYTES_MAX: u64 = 1 << 20;
 
@@ -47,7 +48,7 @@ struct Call<'a> {
     url: String,
     /// The first byte, and the number of bytes.
     range: Option<(u64, u64)>,
-    /// With its SHA-256.
+    /// The file to send, and its SHA-256.
     body: Option<(&'a File, &'a str)>,
 }
 
@@ -66,7 +67,7 @@ impl S3 {
         self.call(&Call { body: Some((file, sha256)), ..self.about("PUT", key) }).map(drop)
     }
 
-    /// Reads `length` bytes, which must not be 0, or fewer if the object ends before.
+    /// Reads `length` bytes at offset `from`, or fewer if the object ends earlier. `length` must not be 0.
     ///
     /// # Errors
     /// As for `put`; `NotFound` if the bucket has no such object.
@@ -74,7 +75,7 @@ impl S3 {
         self.call(&Call { range: Some((from, length)), ..self.about("GET", key) })
     }
 
-    /// Succeeds if there is no such object.
+    /// Deletes an object. Also succeeds if the object does not exist.
     ///
     /// # Errors
     /// As for `put`.
@@ -88,7 +89,7 @@ impl S3 {
     /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the page before.
     ///
     /// # Errors
-    /// As for `put`, or the answer is no list.
+    /// As for `put`, or the answer is not a list.
     pub fn list(&self, prefix: &str, page: Option<&str>) -> io::Result<Objects> {
         const ACTION: &str = "ListObjectsV2";
         let page = page.map(|token| format!("continuation-token={}&", encoded(token, b""))).unwrap_or_default();
@@ -147,7 +148,7 @@ impl S3 {
         };
         let max = call.range.filter(|_| response.status().is_success()).map_or(TEXT_BYTES_MAX, |(_, length)| length);
         let mut bytes = Vec::with_capacity(response.body().content_length().unwrap_or(0).min(max) as usize);
-        // One byte more: the connection is used again only if its answer was read to the end.
+        // Try to read one extra byte, so that the reader sees the end of the answer. Only then can the connection be reused.
         response.body_mut().as_reader().take(max.saturating_add(1)).read_to_end(&mut bytes)?;
         bytes.truncate(max as usize);
         Ok((response.status().as_u16(), bytes))
@@ -163,7 +164,7 @@ impl S3 {
     }
 }
 
-/// Percent-encoding as Signature Version 4 demands it. `also`: further bytes that stay.
+/// Percent-encoding as Signature Version 4 demands it. `also` lists further bytes that are left unencoded.
 fn encoded(text: &str, also: &[u8]) -> String {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
     text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()

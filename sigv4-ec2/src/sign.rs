@@ -92,7 +92,7 @@ pub enum SignError {
 /// Signs an EC2 Query API request. `form` is posted to `url` with the content type [`FORM`], which is signed too.
 ///
 /// # Errors
-/// [`SignError::Request`] if `url` is no valid address.
+/// [`SignError::Request`] if `url` is not a valid address.
 pub fn sign_query(url: &str, form: &[u8], credentials: &Credentials, region: &str, at: SystemTime) -> Result<Signed, SignError> {
     let request = Request { method: "POST", url, headers: &[("content-type", FORM)], body: form };
     sign(&request, credentials, &Scope { region, service: "ec2", at }, Style::default())
@@ -106,7 +106,7 @@ pub fn sign(request: &Request<'_>, credentials: &Credentials, scope: &Scope<'_>,
     sign_body(request, SignableBody::Bytes(request.body), credentials, scope, style)
 }
 
-/// Signs a request with `body` in place of its own, which may be only a digest.
+/// Signs a request, using `body` instead of the request's own body. `body` may be just a digest.
 pub(crate) fn sign_body(
     request: &Request<'_>,
     body: SignableBody<'_>,

@@ -1,8 +1,8 @@
 //! A file under a passphrase in the format of [age](https://c2sp.org/age), version 1, so that `age -d` opens it without Disco.
 //!
-//! The header has a random file key, encrypted with a key that scrypt derives from the passphrase. That takes 256 MB, which a node does not
-//! have. So the person's machine makes the header once, and nodes use it for many files. This is safe, because the key of each file's
-//! content is derived from the file key and a new random nonce.
+//! The header has a random file key, encrypted with a key that scrypt derives from the passphrase. scrypt needs 256 MB of memory, which a
+//! node does not have. So the person's machine makes the header once, and nodes use it for many files. This is safe, because the key of
+//! each file's content is derived from the file key and a new random nonce.
 
 use crate::seal::random;
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD as BASE64};
@@ -34,7 +34,8 @@ pub enum AgeError {
     Damaged,
 }
 
-/// A header and the file key in it. It encrypts and decrypts files without the passphrase, so it is as secret as their content.
+/// A header and the file key in it. This value encrypts and decrypts files without the passphrase, so it must stay as secret as their
+/// content.
 pub struct Key {
     file_key: [u8; 16],
     header: Vec<u8>,
@@ -75,7 +76,7 @@ impl Key {
         Header::read(header).filter(|read| read.bytes == header.len()).map(|_| Key { file_key: *file_key, header: header.to_vec() })
     }
 
-    /// The whole file with this content.
+    /// Encrypts `content` and returns the whole file, including the header.
     pub fn seal(&self, content: &[u8]) -> Vec<u8> {
         let mut nonce = [0; 16];
         random(&mut nonce);
@@ -92,7 +93,7 @@ impl Key {
     /// The content of a file, if all of the file is intact.
     ///
     /// # Errors
-    /// The file has another key, or is damaged.
+    /// The file was encrypted with a different key, or is damaged.
     pub fn open(&self, file: &[u8]) -> Result<Vec<u8>, AgeError> {
         let rest = file.strip_prefix(&self.header[..]).ok_or(AgeError::Passphrase)?;
         let (nonce, chunks) = rest.split_first_chunk().filter(|(_, chunks)| !chunks.is_empty()).ok_or(AgeError::Damaged)?;
@@ -151,7 +152,7 @@ fn header_key(file_key: &[u8; 16]) -> hmac::Key {
     secret.expand(&[b"header"], hmac::HMAC_SHA256).expect("HKDF makes keys of 32 bytes").into()
 }
 
-/// The last chunk has a mark, so that a file cannot be cut off between two chunks.
+/// The nonce marks the last chunk, so that a reader notices if a file was cut off between two chunks.
 fn chunk_nonce(number: usize, count: usize) -> [u8; 12] {
     let mut nonce = [0; 12];
     nonce[3..11].copy_from_slice(&(number as u64).to_be_bytes());

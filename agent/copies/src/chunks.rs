@@ -1,4 +1,4 @@
-//! Cuts files into chunks where their content says so: after an insertion, the chunks that follow are the same as before.
+//! Cuts files into chunks at positions that depend on the content, so an insertion does not change the chunks that follow it.
 
 use crate::{
     Error,
@@ -12,22 +12,24 @@ use rustix::{
 };
 use std::{borrow::Cow, fs::File, io, os::unix::fs::FileExt};
 
-/// Average lengths of chunks. One per cent of a database's pages, if they are scattered, lies in three quarters of its large chunks.
+/// Average lengths of chunks. Databases need short chunks: a change to 1% of the pages, if they are scattered, touches three quarters of
+/// the large chunks.
 const LARGE: usize = 1 << 20;
 const MEDIUM: usize = 256 << 10;
 const SMALL: usize = 64 << 10;
 /// With more chunks than this in the repository, databases get chunks of medium length; with twice as many, large ones.
 const SMALL_CHUNKS_MAX: usize = 200_000;
-/// A file in so many chunks gets longer ones: each needs memory. When it has grown to twice the number, it is cut anew.
+/// A file that would have more chunks than this gets longer chunks, because each chunk needs memory. When a file has grown to twice this
+/// number, it is cut again.
 const FILE_CHUNKS: u64 = 100_000;
-/// The most chunks of a file, 500 GB. Services can make sparse files of any length.
+/// The maximum number of chunks in a file (500 GB). The limit is needed because services can make sparse files of any length.
 const FILE_CHUNKS_MAX: usize = 500_000;
-/// Holes in sparse files become chunks of this length. They are neither read nor stored more than once.
+/// Holes in sparse files become chunks of this length. The holes are not read, and the chunk of zeros is stored only once.
 const ZEROS: usize = 1 << 20;
 
 pub struct Chunker {
     gear: (Cow<'static, [u64]>, Cow<'static, [u64]>),
-    /// Holds two chunks at their longest.
+    /// Holds two chunks of the maximum length.
     buffer: Vec<u8>,
     zeros: Id,
 }
@@ -48,7 +50,7 @@ impl Chunker {
     pub fn average(&self, file: &File, old: Option<&Node>, is_changed: bool, chunks: usize) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(|old| self.old_average(old))
-            // With another length, all of the file would be stored again.
+            // Keeps the old length, because with a different length the whole file would be stored again.
             && (average == LARGE && !is_changed || average < LARGE && bytes / average as u64 <= 2 * FILE_CHUNKS)
         {
             return Ok(average);
@@ -75,7 +77,7 @@ impl Chunker {
         (data > LARGE as u64).then_some(nearest)
     }
 
-    /// Reads a file, and passes each chunk to `store`. A file that grows meanwhile is read up to its length at the beginning.
+    /// Reads a file, and passes each chunk to `store`. If the file grows meanwhile, reads only up to the length that it had at the start.
     pub fn read(
         &mut self,
         file: &File,
@@ -182,7 +184,7 @@ fn next_hole(file: &File, from: u64, end: u64) -> io::Result<u64> {
 /// Whether a file begins like those that databases change in place.
 fn is_database(start: &[u8]) -> bool {
     let has = |offset: usize, bytes: &[u8]| start.get(offset..offset + bytes.len()) == Some(bytes);
-    // PostgreSQL: pages of 8 KiB, version 4 of their layout. InnoDB: page 0, which describes the file.
+    // The second test finds PostgreSQL (pages of 8 KiB, layout version 4). The third finds InnoDB (page 0, which describes the file).
     has(0, b"SQLite format 3\0") || has(18, &[4, 0x20]) || (has(4, &[0; 4]) && has(24, &[0, 8]))
 }
 

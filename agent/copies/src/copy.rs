@@ -20,17 +20,17 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How many passes read the folders while the services run. The last one shows how long the pause will be.
+/// The maximum number of passes that read the folders while the services run. The last pass shows how long the pause will be.
 const PASSES_MAX: u32 = 3;
 
 /// Copies folders into one new snapshot. `folders`: a name for each folder, which [`restore`](crate::restore) asks for, and its path.
 ///
 /// Copies most of the data while the services run. Then it calls `pause(true)`, reads again what has changed meanwhile, and calls
-/// `pause(false)`, also after an error. It never waits for `place` in between. If this process is killed while the services are paused, its
+/// `pause(false)`, even after an error. It never waits for `place` in between. If this process is killed while the services are paused, its
 /// parent must let them go on.
 ///
 /// # Errors
-/// No snapshot is left after an error. If the services could not be resumed, this is the error that it returns.
+/// No snapshot is left after an error. If the services could not be resumed, the function returns that error rather than any other.
 pub fn copy(
     place: &mut dyn Place,
     secret: &Secret,
@@ -102,7 +102,7 @@ impl Copy<'_> {
         loop {
             pass += 1;
             let (begin, started) = (now(), Instant::now());
-            // Writes all mapped pages to the disk. Only then does the next write to them change the times of their file.
+            // Writes all mapped pages to the disk. A write to a mapped page updates the file's times only if the page was clean.
             for top in &self.tops {
                 let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };
                 syncfs(&top.folder).map_err(failed)?;
@@ -149,7 +149,7 @@ impl Copy<'_> {
     }
 }
 
-/// The clock that gives files their times. It can be some milliseconds behind the usual one.
+/// Reads the clock that the kernel uses for file times. It can be a few milliseconds behind the normal clock.
 pub fn now() -> Time {
     let now = clock_gettime(ClockId::RealtimeCoarse);
     Time::new(now.tv_sec, now.tv_nsec)

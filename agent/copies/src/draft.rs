@@ -79,7 +79,8 @@ fn read_draft(draft: &File, offset: u64) -> io::Result<(Vec<u8>, Vec<u64>)> {
     Ok((tree, offsets))
 }
 
-/// The nodes of an earlier list in the order of their names. Each is parsed when its turn comes: a list can have many thousands.
+/// The nodes of an earlier list in the order of their names. Each node is parsed only when it is reached, because a list can have many
+/// thousands.
 pub struct Old<'a> {
     nodes: std::vec::IntoIter<&'a RawValue>,
     folders: std::slice::Iter<'a, u64>,
@@ -100,7 +101,7 @@ impl<'a> Old<'a> {
         Ok(old)
     }
 
-    /// The node with this name, and where its own list is if it is a folder. Ask for names in their order.
+    /// The node with this name, and where its own list is if it is a folder. The caller must ask for names in sorted order.
     pub fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
         while let Some((next, ..)) = &self.next {
             if next.as_slice() > name {

@@ -16,7 +16,7 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// A file of the repository is missing or was changed, or the secret is that of another repository. Begin a new repository.
+    /// A file of the repository is missing or was changed, or the secret belongs to a different repository. Begin a new repository.
     #[error("{name} of the repository is damaged: {why}")]
     Damaged {
         /// The file in the repository.

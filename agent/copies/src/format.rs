@@ -144,11 +144,11 @@ pub enum NodeKind {
 /// A file in a folder.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Node {
-    /// As [`quote`] writes it.
+    /// The name, escaped by [`quote`].
     pub name: String,
     #[serde(rename = "type")]
     pub kind: NodeKind,
-    /// As Go has it, see [`go_mode`].
+    /// The mode in Go's format, see [`go_mode`].
     pub mode: u32,
     pub mtime: Time,
     #[serde(default)]
@@ -161,12 +161,12 @@ pub struct Node {
     pub gid: u32,
     #[serde(default)]
     pub inode: u64,
-    /// Set for files with several names: the inode belongs to this device.
+    /// The device that the inode belongs to. Set only for files with several hard links.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub device_id: u64,
     #[serde(default, skip_serializing_if = "is_zero")]
     pub size: u64,
-    /// Number of the file's names.
+    /// Number of hard links to the file.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub links: u64,
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -189,7 +189,7 @@ pub struct Attribute {
     pub value: Option<Base64>,
 }
 
-/// Bytes, which JSON cannot hold.
+/// Bytes, written as base64 because JSON cannot hold raw bytes.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Base64(pub Vec<u8>);
@@ -212,7 +212,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
     *number == T::default()
 }
 
-/// The bits that Go uses for what Unix has in other places: (Unix, Go).
+/// The set-user-id, set-group-id and sticky bits, which Go stores at other positions: (Unix, Go).
 const MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
 /// A Unix mode as Go's `os.FileMode`, which the format uses.
@@ -247,7 +247,7 @@ pub fn quote(name: &[u8]) -> String {
     quoted
 }
 
-/// The bytes of a quoted name. `None` if it is no name of a file: empty, `.`, `..`, or with a slash or a zero byte.
+/// The bytes of a quoted name. `None` if the result is not a valid file name: empty, `.`, `..`, or with a slash or a zero byte.
 pub fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(quoted.len());
     let mut rest = quoted;

@@ -6,12 +6,12 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// The most chunks and trees in a repository, because of the memory for them.
+/// The maximum number of chunks and trees in a repository. It limits the memory that the index needs.
 pub const BLOBS_MAX: usize = 1_000_000;
-/// New entries are kept apart until there are so many.
+/// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
 const FRESH_MAX: usize = 4096;
 
-/// Half of an id. A chance match of two chunks is as unlikely as a guessed key.
+/// Half of an id. Two different chunks are as unlikely to have the same half as a key is to be guessed.
 type Half = [u8; 16];
 
 /// Where a chunk or a tree is.
@@ -26,7 +26,7 @@ pub struct Blob {
 }
 
 impl Blob {
-    /// Whether this digest of a content fits.
+    /// Whether `digest` matches the id of this blob.
     pub fn is(&self, digest: &[u8; 32]) -> bool {
         digest.starts_with(&self.half)
     }
@@ -35,7 +35,7 @@ impl Blob {
 #[derive(Default)]
 pub struct Index {
     packs: Vec<Id>,
-    /// By `half`.
+    /// Sorted by `half`.
     sorted: Vec<Blob>,
     fresh: BTreeSet<Half>,
 }
@@ -63,8 +63,8 @@ impl Index {
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
-    /// Notes a new chunk or tree, so that it is not stored twice. Where it is will be in the index file: a copy does not read what it
-    /// wrote.
+    /// Notes a new chunk or tree, so that it is not stored twice. Its location is recorded only in the index file, because a copy never
+    /// reads what it wrote.
     pub fn add(&mut self, id: &Id) -> Result<(), Error> {
         self.check_room(1)?;
         self.fresh.insert(half(id));
@@ -80,7 +80,7 @@ impl Index {
         self.fresh.contains(&half(id)) || self.position(id).is_some()
     }
 
-    /// The place in the order of ids. It is valid until something is added.
+    /// The position of this id in the sorted index. The position is valid until something is added.
     pub fn position(&self, id: &Id) -> Option<usize> {
         let half = half(id);
         self.sorted.binary_search_by_key(&half, |blob| blob.half).ok()
@@ -92,7 +92,7 @@ impl Index {
         Some((*self.packs.get(blob.pack as usize)?, blob))
     }
 
-    /// Sorts blobs by where they lie.
+    /// A sort key that orders blobs by pack, and by offset within the pack.
     pub fn order(&self, position: usize) -> (u32, u32) {
         let blob = self.sorted[position];
         (blob.pack, blob.offset)

@@ -5,7 +5,8 @@
 //! password [`Secret::password`]. Restic itself needs ten times the memory of this crate, and cannot pause services.
 //!
 //! A repository holds the copies of one volume, or of several volumes that are copied in one go. Only one process may write to it at a
-//! time: the caller ensures that. A process that is killed leaves a repository without errors, at most with data that no snapshot uses.
+//! time: the caller ensures that. A process that is killed leaves a valid repository. At worst, the repository contains data that no
+//! snapshot uses.
 //!
 //! All calls block. They run in a short-lived process of their own, because they need up to 24 MB of memory.
 
@@ -46,7 +47,7 @@ pub use restore::restore;
 /// The most bytes that [`Place::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;
 
-/// The secret of a repository: 32 random bytes. Whoever has it can read and change all copies in the repository.
+/// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the repository.
 #[derive(Clone)]
 pub struct Secret(pub [u8; 32]);
 
@@ -96,7 +97,7 @@ pub struct Restored {
     pub without_owner: u64,
 }
 
-/// What [`check`] read and found right.
+/// What [`check`] read and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checked {
     /// Number of files, without folders.
@@ -135,7 +136,7 @@ pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
     put(&format!("keys/{}", Id(sha256(&key))), &key)?;
     let mut id = [0; 32];
     seal::random(&mut id);
-    // Restic cuts its own chunks by this polynomial. It must be irreducible, as this one is, which is in restic's tests.
+    // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This value comes from restic's tests.
     let config = Config { version: 2, id: Id(id), chunker_polynomial: "3DA3358B4DC173".to_owned() };
     // Comes last, because the repository exists as soon as this file does.
     put("config", &secret.key().seal(&serde_json::to_vec(&config).expect("all fields are text and numbers")))
@@ -157,7 +158,8 @@ pub fn snapshots(place: &mut dyn Place, secret: &Secret) -> Result<Vec<Snapshot>
     Ok(snapshots.into_iter().map(public).collect())
 }
 
-/// Removes a snapshot. Its data stays: a new repository replaces an old one now and then.
+/// Removes a snapshot. Its data stays in the repository. Space is freed only when a new repository replaces the old one, which happens from
+/// time to time.
 ///
 /// # Errors
 /// The place failed, or there is no such snapshot.

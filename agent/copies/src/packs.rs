@@ -1,7 +1,7 @@
 //! Writes chunks and trees into packs, and the packs into the repository.
 //!
-//! A pack first grows in a file on this machine, because its name is the digest of all of it. While services are paused, finished packs
-//! stay there: their upload would take as long as the network wants.
+//! A pack first grows in a file on this machine, because its name is the digest of its whole content. While services are paused, finished
+//! packs stay on this machine, because a slow upload would prolong the pause.
 
 use crate::{
     Error, Place,
@@ -19,9 +19,10 @@ use std::{
 };
 use zstd::bulk::Compressor;
 
-/// A pack with so many bytes is finished.
+/// A pack is finished when it reaches this size.
 const PACK_BYTES: u64 = 16 << 20;
-/// An index file names so many blobs or packs, or a few more. After a crash, the next copy uses what an index file names.
+/// An index file is written when this many blobs or packs are not listed in one yet, so it may list a few more. After a crash, the next
+/// copy reuses the data that index files list.
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 
@@ -32,11 +33,11 @@ pub struct Packs {
     compressor: Compressor<'static>,
     /// Holds one encrypted blob. It is kept, so that memory does not become fragmented.
     buffer: Vec<u8>,
-    /// One for chunks and one for trees: restic reads them differently.
+    /// The open packs. Chunks and trees go into separate packs, because restic reads them differently.
     open: [Option<Pack>; 2],
     /// Finished packs that are not in the repository yet.
     waiting: Vec<(File, u64, IndexPack)>,
-    /// What is in the repository and in no index file yet.
+    /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
     /// Bytes written to the repository, or waiting for it.
     pub new_bytes: u64,
@@ -146,7 +147,7 @@ impl Packs {
     /// Writes a file outside of packs.
     pub fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
         let json = serde_json::to_vec(content).expect("the repository's types have only text as keys");
-        // A 2 before the text: it is compressed.
+        // A first byte of 2 means that the rest is compressed.
         let mut text = vec![2];
         text.extend(self.compressor.compress(&json).map_err(self.spool_error())?);
         let sealed = self.key.seal(&text);
@@ -162,7 +163,8 @@ impl Packs {
         move |source| Error::File { action: "prepare data in", path, source }
     }
 
-    /// Puts the text into `buffer`, after room for the nonce. Returns its length if it is compressed, else 0.
+    /// Puts the text into `buffer`, after room for the nonce. Returns the uncompressed length, or 0 if the text is stored without
+    /// compression.
     fn fill_buffer(&mut self, bytes: &[u8]) -> io::Result<u32> {
         self.buffer.clear();
         self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);

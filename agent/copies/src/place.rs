@@ -21,8 +21,8 @@ pub trait Place {
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
-    /// The files in `index`, `keys` or `snapshots`, as whole names like `index/…`, and their lengths. A folder that does not exist is
-    /// empty.
+    /// Lists the files in `index`, `keys` or `snapshots`, each with its full name (like `index/…`) and its length. A folder that does not
+    /// exist is empty.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -35,8 +35,8 @@ pub trait Place {
     fn delete(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// Whether a repository may have a file of this name: `config`, `data/ab/abcd…`, or `…` in `index`, `keys`, `locks` or `snapshots`. `…` is a
-/// SHA-256 digest. A place that gets names from others must refuse all other names.
+/// Whether a repository may have a file of this name: `config`, `data/ab/abcd…`, or `…` in `index`, `keys`, `locks` or `snapshots`. `…` is
+/// a SHA-256 digest. A place that receives names from another machine must refuse every name that fails this test.
 pub fn is_name(name: &str) -> bool {
     let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     match *name.split('/').collect::<Vec<_>>() {
@@ -66,7 +66,7 @@ impl Place for Folder {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
-        // Not yet under its name: a crash must not leave half a file there.
+        // Writes to a temporary name first, so that a crash cannot leave half a file under the real name.
         let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(&self.0)?;
         let written = io::copy(&mut content.take(length), &mut file)?;
         if written != length {

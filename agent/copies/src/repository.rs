@@ -15,7 +15,7 @@ pub const BLOB_BYTES_MAX: usize = 64 << 20;
 pub const SEALED_BYTES_MAX: u64 = GET_BYTES_MAX - 2 * NEAR;
 /// The most bytes of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
-/// How much is read before and after a tree: those of neighbouring folders are there.
+/// How many extra bytes are read before and after a tree. The trees of neighbouring folders are stored there.
 const NEAR: u64 = 256 << 10;
 
 pub struct Repository<'a> {
@@ -89,7 +89,7 @@ impl<'a> Repository<'a> {
         }
         let text = self.key.open(&mut sealed).ok_or_else(|| damaged(name, "it was encrypted with another key, or changed"))?;
         let read = match text.split_first() {
-            // A 2 before the text: it is compressed.
+            // A first byte of 2 means that the rest is compressed.
             Some((2, compressed)) => zstd::Decoder::new(compressed)
                 .map_err(serde_json::Error::io)
                 .and_then(|decoder| serde_json::from_reader(BufReader::new(decoder.take(FILE_BYTES_MAX)))),
@@ -112,7 +112,7 @@ impl<'a> Repository<'a> {
         self.index.position(id).ok_or_else(|| damaged(&format!("blob {id}"), "no index names it"))
     }
 
-    /// A chunk or a tree, compared with its digest.
+    /// Reads a chunk or a tree, and checks it against its digest.
     pub fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let (pack, blob) = self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))?;
         let name = format!("data/{}/{pack}", &pack.to_string()[..2]);

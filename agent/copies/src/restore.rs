@@ -26,9 +26,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Restores one folder of a snapshot. `into` must not exist, or be an empty folder. It appears when everything is there and on the disk:
-/// until then, the data is in a folder beside it, whose name begins with `.restore-`. After a crash, the caller deletes that.
-/// `snapshot`: an id, or `latest` for the newest one.
+/// Restores one folder of a snapshot. `into` must not exist, or be an empty folder. `into` appears only when all data is on the disk. Until
+/// then, the data is in a temporary folder beside it, whose name begins with `.restore-`. After a crash, the caller must delete the
+/// temporary folder. `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
 /// Nothing is at `into` after an error.
@@ -58,7 +58,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     rustix::fs::syncfs(&open).map_err(|error| failed(error.into()))?;
     // Refuses if `into` has files.
     fs::rename(new.path(), into).map_err(failed)?;
-    // It has another name now, so there is nothing to delete.
+    // The temporary folder was renamed, so there is nothing to delete.
     let _ = new.keep();
     File::open(beside).and_then(|parent| parent.sync_all()).map_err(failed)?;
     Ok(restored)
@@ -70,14 +70,14 @@ struct Restore<'a> {
     top: &'a Path,
     /// The current file, from the top.
     path: PathBuf,
-    /// Files with several names that are there already, by inode and device: the path from the top.
+    /// Maps the inode and device of each restored file with several hard links to its path from the top.
     links: HashMap<(u64, u64), PathBuf>,
     root: BorrowedFd<'a>,
     restored: Restored,
 }
 
 impl Restore<'_> {
-    /// Restores what a folder has, then its own attributes: a folder may be read-only.
+    /// Restores a folder's content first and its attributes last, because the attributes may make the folder read-only.
     fn fill(&mut self, folder: BorrowedFd<'_>, about: &Node, depth: usize) -> Result<(), Error> {
         let tree = about.subtree.as_ref().ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
         if depth > DEPTH_MAX {
@@ -138,7 +138,7 @@ impl Restore<'_> {
 impl Restore<'_> {
     fn write(&mut self, file: &File, node: &Node) -> Result<(), Error> {
         let mut length = 0;
-        // A chunk with zeros only: a sparse file has it many times.
+        // Remembers the last chunk that had only zeros, because a sparse file repeats that chunk many times.
         let mut zeros = None;
         for id in node.content.iter().flatten() {
             let position = self.repository.position(id)?;
@@ -164,8 +164,8 @@ impl Restore<'_> {
         file.set_len(length).map_err(|error| self.io_failed(error))
     }
 
-    /// Sets the attributes of a file or folder that is complete. A change of the owner clears capabilities and some bits of the mode, so it
-    /// comes first, and the times last.
+    /// Sets the attributes of a file or folder that is complete. A change of the owner clears capabilities and some bits of the mode, so
+    /// the owner is set first. The times are set last.
     fn finish(&mut self, file: BorrowedFd<'_>, node: &Node) -> Result<(), Error> {
         let is_owned = self.allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
         let mut is_complete = is_owned;
@@ -174,7 +174,8 @@ impl Restore<'_> {
             is_complete &= self.allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
         }
         self.restored.without_owner += u64::from(!is_complete);
-        // A program must not run with the rights of another owner than before.
+        // If the owner could not be set, drops the set-user-id and set-group-id bits, so that a program does not run with a different
+        // owner's rights.
         let mode = unix_mode(node.mode) & if is_owned { 0o7777 } else { 0o1777 };
         fchmod(file, Mode::from_raw_mode(mode)).map_err(|error| self.failed(error))?;
         futimens(file, &times(node)).map_err(|error| self.failed(error))
@@ -187,7 +188,7 @@ impl Restore<'_> {
         utimensat(folder, name, &times(node), AtFlags::SYMLINK_NOFOLLOW).map_err(|error| self.failed(error))
     }
 
-    /// Whether something succeeded, or needs rights that this process does not have.
+    /// Returns true if the call succeeded, and false if it is not permitted or not supported. Other failures are errors.
     fn allowed(&self, result: Result<(), Errno>) -> Result<bool, Error> {
         match result {
             Ok(()) => Ok(true),

@@ -20,8 +20,8 @@ use serde::Serialize;
 pub const NONCE_BYTES: usize = 16;
 /// Bytes after the text.
 const TAG_BYTES: usize = 16;
-/// A person's password needs a slow function that makes a key of it. Ours has 128 random bits, so a fast one is as secure. With restic's
-/// usual parameters it would take 32 MB. This is the logarithm of the parameter N.
+/// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. Ours has 128 random bits, so fast
+/// derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
 const SCRYPT_LOG_N: u8 = 10;
 
 /// Encrypts all files of a repository.
@@ -43,8 +43,8 @@ impl Secret {
         Key::new(&encrypt, &mac)
     }
 
-    /// Chooses where files are cut into chunks. If all repositories did it alike, the lengths of chunks would tell which known files are in
-    /// one.
+    /// Chooses where files are cut into chunks. If all repositories cut at the same positions, the chunk lengths would reveal which known
+    /// files a repository contains.
     pub(crate) fn chunk_seed(&self) -> u64 {
         u64::from_le_bytes(*self.derive("chunks").first_chunk().expect("32 bytes are more than 8"))
     }

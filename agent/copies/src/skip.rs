@@ -11,7 +11,7 @@ pub fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
 
 /// `*` stands for any characters except `/`, `?` for one of them.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    // Where to go on if the text does not fit: the last `*`, and the text that it has not covered yet.
+    // `star` says where to resume after a mismatch: the last `*`, and the text that it has not covered yet.
     let (mut star, mut p, mut t) = (None, 0, 0);
     while t < text.len() {
         match pattern.get(p) {

@@ -1,7 +1,7 @@
 //! One pass over the folders of a copy: reads what has changed since an earlier pass.
 //!
-//! The services that use the folders may be hostile and run meanwhile. So all files are opened relative to their folder, and symbolic links
-//! are never followed: else a service could put files of this machine into its own copy.
+//! The services that use the folders may be hostile and keep running during the pass. So all files are opened relative to their folder, and
+//! symbolic links are never followed: else a service could put files of this machine into its own copy.
 
 use crate::{
     Error,
@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How deep folders may lie in each other. Each level keeps a file open.
+/// How deeply folders may be nested. Each level keeps a file open.
 pub const DEPTH_MAX: usize = 256;
 /// The most files in one folder: their list must fit into memory.
 const FILES_MAX: usize = 150_000;
@@ -43,7 +43,8 @@ pub struct Walk<'r, 'p> {
     /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
     /// Timestamps can miss writes to a memory-mapped page: only the first write updates them, until the page is flushed to disk.
     pub since: Time,
-    /// Whether this is the first pass. Later ones must cut files as the first one did, because its chunks are stored.
+    /// Whether this is the first pass. Later passes must cut files in the same way, so that they can reuse the chunks that the first pass
+    /// stored.
     pub is_first: bool,
     /// While the services are paused: when the pause must end, and how long it was allowed to be.
     pub pause: Option<(Instant, Duration)>,
@@ -242,7 +243,7 @@ impl List {
     }
 }
 
-/// The names in a folder, in their order. If there are more than [`FILES_MAX`], returns one more than that.
+/// The names in a folder, sorted. Stops as soon as it has more than [`FILES_MAX`] names.
 fn names(folder: BorrowedFd<'_>) -> Result<Vec<CString>, Errno> {
     let mut names = Vec::new();
     let mut read = || {
@@ -270,7 +271,7 @@ fn names(folder: BorrowedFd<'_>) -> Result<Vec<CString>, Errno> {
 fn open(folder: BorrowedFd<'_>, name: &CString, flags: OFlags) -> Result<Option<OwnedFd>, Errno> {
     match openat(folder, name, flags | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()) {
         Ok(file) => Ok(Some(file)),
-        // NXIO: now a socket.
+        // NXIO means that a socket has replaced the file.
         Err(Errno::NOENT | Errno::LOOP | Errno::NOTDIR | Errno::NXIO) => Ok(None),
         Err(error) => Err(error),
     }
@@ -286,7 +287,7 @@ fn describe(name: &[u8], kind: NodeKind, stat: &Stat) -> Node {
         kind,
         mode: go_mode(kind, stat.st_mode),
         mtime,
-        // The real one changes with each copy.
+        // The real access time is not stored, because each copy changes it.
         atime: mtime,
         ctime: Time::new(stat.st_ctime as i64, stat.st_ctime_nsec as i64),
         uid: stat.st_uid,
@@ -335,7 +336,7 @@ fn attributes(file: BorrowedFd<'_>) -> Result<Vec<Attribute>, Errno> {
                 value.shrink_to_fit();
                 attributes.push(Attribute { name: String::from_utf8_lossy(name).into_owned(), value: Some(Base64(value)) });
             }
-            // Removed meanwhile, or readable only for others.
+            // The attribute was removed meanwhile, or this process may not read it.
             Err(Errno::NODATA | Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP) => {}
             Err(error) => return Err(error),
         }

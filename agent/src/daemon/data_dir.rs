@@ -51,8 +51,8 @@ pub struct Identity {
 }
 
 const ASSIGNMENT: &str = "assignment";
-/// The name with which [`Sealer`] encrypts the ingress table in the file `assignment`. It encrypts the secrets there with another name, so
-/// neither part can take the place of the other.
+/// The name under which [`Sealer`] encrypts the ingress table in the file `assignment`. The secrets in that file are encrypted under a
+/// different name, so the two parts cannot be swapped.
 const INGRESS: &[u8] = b"assignment/ingress";
 
 /// The file `assignment`: [`Orders`] with encrypted secrets and an encrypted ingress table. The other fields have the same numbers as in
@@ -63,7 +63,8 @@ struct Assignment {
     index: u64,
     #[n(1)]
     tasks: Vec<TaskOrder>,
-    // Do not use 2: it is the number of `Orders::secrets`, which are in plain text. Nor 4, that of `Orders::next_images`.
+    // Do not use 2: it is the number of `Orders::secrets`, which are in plain text. Do not use 4 either: it is the number of
+    // `Orders::next_images`.
     #[cbor(n(3), with = "minicbor::bytes")]
     sealed: Option<Vec<u8>>,
     #[n(5)]
@@ -208,7 +209,7 @@ impl DataDir {
 
     /// If the new assignment cannot be written, the old one is deleted: no assignment is better than an outdated one.
     pub fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
-        // `next_images` are for updates, and no update continues without a leader.
+        // Do not save `next_images`: only updates need them, and no update continues without a leader.
         let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _ } = orders;
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));

@@ -1,4 +1,4 @@
-//! Calls the functions that cluster.js has for DNS records, for drivers that wait for them on a helper thread.
+//! Lets drivers call the DNS functions of cluster.js. The driver waits for the result on a helper thread.
 
 use crate::{
     drivers::{inbox::ReplicaHandle, wire::refusal},

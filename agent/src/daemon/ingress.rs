@@ -22,7 +22,7 @@ pub fn main() -> ExitCode {
 
 /// `None`: this is the foreground process, which must exit. The background process continues.
 fn begin() -> io::Result<Option<Prepared>> {
-    // This process may outlive the one that started it, so it must not keep that one's files open.
+    // This process may outlive the one that started it, so it must close the files that it inherited.
     syscall::close_descriptors_from(4)?;
     let prepared = Prepared::take()?;
     // Each visitor needs a descriptor, and so does the connection to the task. The usual limit is 1024.

@@ -1,8 +1,8 @@
 //! How a node joins a cluster. It asks one seed after the other, until one admits it or refuses it for good.
 //!
 //! The node saves its key before the first request. After a crash it asks again as the same node: if the first request already used up the
-//! token, the cluster sends the same certificate again. Before it asks, it checks with the CA named in the token that the server is a
-//! manager. It never sends the token; it signs the request with it.
+//! token, the cluster sends the same certificate again. Before it asks, it uses the CA that the token names to check that the server is a
+//! manager. The node never sends the token, but uses it to sign the request.
 
 use super::{
     config::Config,
@@ -57,8 +57,8 @@ pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Iden
     loop {
         match applicant.round(seeds).await? {
             Round::In(identity) => return Ok(*identity),
-            // If only some seeds have another CA than the token, another cluster may have taken over their addresses. If all have another
-            // CA, the token is wrong.
+            // If only some seeds have a different CA from the token's, another cluster may have taken over their addresses. If all have a
+            // different CA, the token is wrong.
             Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
                 return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
             }
@@ -75,7 +75,7 @@ pub enum Round {
     In(Box<Identity>),
     Out {
         asked: usize,
-        /// Addresses that showed another CA than the token's.
+        /// Addresses that showed a different CA from the token's.
         others: Vec<String>,
         seen: Seen,
     },

@@ -1,5 +1,5 @@
-//! Keeps the keyring, which only members of the Raft group have, and the node's certificate. Each change applies both to the files on disk
-//! and to the TLS settings.
+//! Keeps the node's certificate and the keyring. Only members of the Raft group have a keyring. Each change applies both to the files on
+//! disk and to the TLS settings.
 
 use crate::{
     drivers::{

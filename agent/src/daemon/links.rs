@@ -37,7 +37,7 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(PathBuf, PathBuf)
 
 /// `None`: this process is not needed any more.
 fn begin(folder: PathBuf, runner: PathBuf) -> io::Result<Option<Prepared>> {
-    // This process may outlive the one that started it, so it must not keep that one's files open.
+    // This process may outlive the one that started it, so it must close the files that it inherited.
     syscall::close_descriptors_from(3)?;
     // Each connection needs two descriptors, and the usual limit is 1024.
     syscall::raise_files_max()?;

@@ -59,7 +59,7 @@ pub struct Pump {
 }
 
 impl Pump {
-    /// Runs until the replica emits `Stop`, or until a part fails that the node needs.
+    /// Runs until the replica emits `Stop`, or until an essential part of the node fails.
     pub async fn run(mut self) -> Ended {
         if let Some(service_manager) = &self.service_manager {
             service_manager.ready();
@@ -164,7 +164,7 @@ impl Pump {
             }
             Effect::Assignment(orders) => self.saved.assign(orders),
             Effect::Task(TaskCall::Lease { since_ms }) => {
-                // In this order: a delay between the two readings makes the lease shorter.
+                // Read the clocks in this order, so that a delay between the two readings can only make the lease shorter.
                 let (boot_ms, age_ms) = (lease::boot_ms(), self.clock.now().mono.saturating_sub(since_ms));
                 self.runtime.carry_out(TaskCall::Lease { since_ms: boot_ms.saturating_sub(age_ms) });
             }

@@ -64,7 +64,7 @@ pub fn replica_config(
     })
 }
 
-/// As which Unix users this node's tasks run. Only a runner that root has started can give each service its own user. `disco` installs such
+/// Which Unix users this node's tasks run as. Only a runner that root has started can give each service its own user. `disco` installs such
 /// a runner on each machine; earlier releases did not.
 fn task_users(config: &Config) -> TaskUsers {
     let is_installed = || config.data_dir == Path::new(unit::DATA_DIR) && Path::new(unit::UNIT_FOLDER).join(unit::UNIT).exists();

@@ -122,7 +122,7 @@ enum RunError {
     Ended(String),
 }
 
-/// The way out if the data dir is damaged.
+/// The hint that tells the user how to recover from a damaged data dir.
 const JOIN_AGAIN: &str = "move the data dir aside and keep it, because it may have volumes. Then remove this node with `disco node rm`, and let \
                           it join again with an empty data dir. If it was the only manager, the cluster needs `disco restore`";
 
@@ -401,7 +401,7 @@ fn begin(
     let pump =
         Pump { replica, clock, inbox, handle, peers, store, provider, runtime, links, ingress, script, api, saved, keys, service_manager };
     let pumped = pump.run();
-    // One future, not tasks of the executor: these futures hold values that must stay on one thread.
+    // Combine these futures instead of spawning them on the executor, because they hold values that must stay on one thread.
     let ended = or(or(pumped.boxed_local(), served.boxed_local()), scripted.boxed_local()).boxed_local();
     Ok(RunningNode { ended, background })
 }
@@ -432,8 +432,8 @@ fn host_of(advertised: &str) -> String {
     advertised.rsplit_once(':').map_or(advertised, |(host, _)| host).to_owned()
 }
 
-/// Only a member of the Raft group has a keyring. If another node has one, a crash has interrupted a change of its membership: delete
-/// the keyring, because the leader sends it again if necessary.
+/// Only a member of the Raft group has a keyring. If this node has one but is not a member, a crash has interrupted a change of its
+/// membership: delete the keyring, because the leader sends it again if necessary.
 fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Option<Keyring>, RunError> {
     let keyring = keys.files.keyring()?;
     let entitled = restored.member.is_some() || originating;

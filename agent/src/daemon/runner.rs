@@ -131,6 +131,6 @@ fn run(prepared: Prepared) -> io::Result<()> {
     telemetry::start(telemetry::Filter::from_environment());
     syscall::give_back_memory();
     let executor = Arc::new(smol::Executor::new());
-    // Not smol::block_on: see `run.rs`.
+    // Do not use smol::block_on; `run.rs` explains why.
     futures_lite::future::block_on(executor.run(prepared.run(Spawner(executor.clone()))))
 }

@@ -21,8 +21,8 @@ impl ServiceManager {
         Some(ServiceManager { socket, pulse: limit_us.map(|us| Pulse::new(us / 1000, now_ms)) })
     }
 
-    /// Reports that the node listens. Also restarts the watchdog's time: before an upgrade, another program ran in this process, and a part
-    /// of the time may have passed while it stopped.
+    /// Reports that the node listens. Also resets the watchdog's timer. After an upgrade, the previous program in this process may have
+    /// used up part of that time while it shut down.
     pub fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {
             log::warn!("cannot tell the service manager that this node is ready: {error}");

@@ -7,14 +7,15 @@ use crate::{
 };
 use std::{ffi::OsString, io, process::Command};
 
-/// What this program understands, and the store of all programs on this node.
+/// The features that this build supports, and the store of all programs on this node.
 pub struct Program {
     pub store: ProgramStore,
     pub build: Build,
 }
 
 /// The service manager always starts the installed program, but an upgrade may have chosen another program since. In that case, this
-/// function starts the chosen program in this process (execve(2)). It returns if the chosen program runs already or cannot be started.
+/// function starts the chosen program in this process (execve(2)). The function returns only if the chosen program is already running or
+/// cannot be started.
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.

@@ -17,8 +17,8 @@ const SEARCH: u32 = 0o001;
 const WRITE: u32 = 0o002;
 const READ: u32 = 0o004;
 
-/// What a user who owns no files cannot do with these files, although this process can. As text for people; empty if there is nothing,
-/// if the disk does not answer in time, or while another such check runs. Access control lists are not considered.
+/// Describes, as text for people, which of these files this process can read or write but an unrelated user cannot. The text is empty if
+/// there are no such files, if the disk does not answer in time, or while another such check runs. Access control lists are not considered.
 pub async fn lost(paths: Vec<String>) -> String {
     // Only one thread may wait for a disk that hangs: other work needs the helper threads.
     static LOOKS: AtomicBool = AtomicBool::new(false);

@@ -1,6 +1,6 @@
 //! Lock files. Only one process at a time can lock such a file, and other processes can read the id of that process in it.
 //!
-//! The kernel releases the lock when the process ends, however it ends. The process id in the file only completes an error message.
+//! The kernel releases the lock when the process ends, however it ends. The process id in the file is used only in an error message.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},

@@ -1,4 +1,4 @@
-//! Names the program that has a port, so that a person knows what to stop.
+//! Names the program that is using a port, so that a person knows what to stop.
 
 use std::{
     fs,
@@ -17,7 +17,8 @@ pub fn explain(error: io::Error, port: u16) -> io::Error {
     }
 }
 
-/// `nginx (process 12)`. `None`: only a user with more rights can see the program.
+/// Describes the program that listens on the port, for example `nginx (process 12)`. `None`: only a user with more rights can see the
+/// program.
 fn holder(port: u16) -> Option<String> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
     let sockets: Vec<String> = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listening(line, port)).collect();
@@ -31,11 +32,12 @@ fn holder(port: u16) -> Option<String> {
     Some(format!("{} (process {pid})", name.trim()))
 }
 
-/// The socket in a line of /proc/net/tcp, if it listens on this port: `socket:[1234]`, as links in /proc/PID/fd name it.
+/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the name that links in /proc/PID/fd use for the socket, for
+/// example `socket:[1234]`.
 fn listening(line: &str, port: u16) -> Option<String> {
     const LISTEN: &str = "0A";
-    // A number, the local address, the other address, the state, queues, a timer, retransmits, the user, a timeout, and the inode
-    // (proc_pid_net(5)).
+    // The fields are a number, the local address, the remote address, the state, queues, a timer, retransmits, the user, a timeout, and the
+    // inode (proc_pid_net(5)).
     let fields: Vec<&str> = line.split_whitespace().collect();
     let is_port = fields.get(1)?.rsplit_once(':')?.1 == format!("{port:04X}");
     (is_port && *fields.get(3)? == LISTEN).then(|| Some(format!("socket:[{}]", fields.get(9)?)))?

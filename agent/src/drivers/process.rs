@@ -15,7 +15,7 @@ use std::{
     time::Duration,
 };
 
-/// The maximum number of searches for the processes of a session that ends.
+/// The maximum number of times that `end_session` searches for remaining processes.
 const SEARCHES_MAX: usize = 100;
 
 /// The content of a `pid` file: `pid starttime boot`.
@@ -119,7 +119,7 @@ impl ProcessRecord {
     }
 }
 
-/// The processes that run now, with their start times; not those that have ended and are not reaped.
+/// Lists the running processes with their start times. Leaves out processes that have ended but are not reaped yet.
 ///
 /// # Errors
 /// /proc cannot be listed.
@@ -128,14 +128,15 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(pids.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process by another program (execve(2)). The kernel ends the program after `within_s` seconds, unless it calls
-/// `syscall::end_after(0)` before; 0: no limit. Returns only if the program cannot be executed. This process can then continue.
+/// Replaces this process by another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
+/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed. This process can
+/// then continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
-    // Without a limit, 0 cancels an earlier alarm, which must not end a program that works.
+    // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise end a working program.
     syscall::end_after(within_s);
     let error = command.exec();
     syscall::end_after(0);
-    // std has prepared this process for the other program, which expects that a write to a closed pipe ends it.
+    // Ignore SIGPIPE again. std has reset the signal to its default action, which the other program would have expected.
     syscall::ignore_broken_pipes();
     error
 }
@@ -169,8 +170,8 @@ fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
     stat.get(stat.rfind(')')? + 2..)?.split(' ').nth(field)?.parse().ok()
 }
 
-/// Kills all processes of a session. Does not kill `leader` itself, which must be this process or a child that is not reaped yet, so that
-/// its id cannot be the id of another session. Also does not kill processes that have started their own session.
+/// Kills all processes of a session. Does not kill `leader` itself. `leader` must be this process or a child that is not reaped yet;
+/// otherwise its id could belong to another session. Also does not kill processes that have started their own session.
 pub fn end_session(leader: u32) {
     // A process may fork while we search.
     for _ in 0..SEARCHES_MAX {
@@ -219,8 +220,8 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     replace_through(&path.with_extension("unfinished"), path, bytes, mode)
 }
 
-/// Like `replace`, with the name of the new file until it is complete. Processes that may replace a file at the same time need different
-/// names.
+/// Like `replace`, but the caller chooses the temporary path, `unfinished`. Processes that may replace a file at the same time need
+/// different temporary paths.
 ///
 /// # Errors
 /// As `replace`. The unfinished file may be left.

@@ -35,7 +35,7 @@ const NAME: &str = "discod";
 /// The beginning of a program's name while it is being written.
 const UNFINISHED: &str = ".new-";
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
-/// How many programs stay on disk. The oldest ones that no start needs are deleted first.
+/// How many programs stay on disk. The oldest ones are deleted first, except those that the node may still have to start.
 const PROGRAMS_KEPT: usize = 8;
 /// Bytes that must stay free on the disk after a program was received, because the node itself has to write.
 const DISK_RESERVE: u64 = 32 * 1024 * 1024;
@@ -49,7 +49,7 @@ struct Shared {
     artifacts: Artifacts,
     record: Mutex<Programs>,
     restarts: AtomicBool,
-    /// The running program starts again after it has stopped its work.
+    /// Whether the running program must restart after it has stopped its work.
     starts_again: AtomicBool,
     commands_known: u32,
     /// Counts the files that were written, so that each unfinished file has its own name.
@@ -177,7 +177,7 @@ impl ProgramStore {
         }
     }
 
-    /// The running program shall start again, with the same process id, when it has stopped its work.
+    /// Requests that the running program restart, with the same process id, after it has stopped its work.
     pub fn start_again(&self) {
         self.0.starts_again.store(true, Ordering::Relaxed);
     }
@@ -334,7 +334,7 @@ impl ProgramStore {
         self.delete_unneeded(digest)
     }
 
-    /// Deletes the oldest programs that no start needs, if there are too many.
+    /// If there are too many programs, deletes the oldest ones. Keeps those that the node may still have to start.
     fn delete_unneeded(&self, newest: &Digest) -> io::Result<()> {
         let mut kept: Vec<(SystemTime, PathBuf)> = Vec::new();
         for entry in fs::read_dir(&self.0.folder)?.flatten().filter(|entry| entry.path().is_dir()) {

@@ -1,9 +1,9 @@
-//! How much more of a disk images and imported data may take.
+//! Computes how much more disk space may be used for images and imported data.
 
 use crate::model::limits::{DISK_BYTES_LEFT_MAX, DISK_BYTES_LEFT_MIN, DISK_PART_LEFT};
 use std::{io, os::fd::AsFd, path::Path};
 
-/// `on`: a file or folder on the disk.
+/// Returns how many more bytes may be used on the disk that holds the file or folder `on`.
 ///
 /// # Errors
 /// As fstatvfs(3).
@@ -22,7 +22,7 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
-/// How many bytes the disk with this file or folder has free, if that is too little for a manager: it stops when it cannot write.
+/// Returns the free bytes of the disk that holds `on`, but only if they are too few for a manager. A manager stops when it cannot write.
 pub fn too_little(on: &Path) -> Option<u64> {
     let (all, free) = size(on).ok()?;
     Some(free).filter(|free| *free < (all / DISK_PART_LEFT).min(DISK_BYTES_LEFT_MIN))

@@ -1,7 +1,7 @@
-//! The line that gives a folder access to a running cluster: what the folder needs in its `.disco/`, as JSON.
+//! One line of JSON that gives a folder access to a running cluster. It contains everything that the folder needs in its `.disco/`.
 //!
 //! `disco ca issue -` prints this line, and `disco connect` reads it. It contains a key that was made only for this line, so it is as
-//! secret as a password. `disco ca revoke` ends only this access.
+//! secret as a password. `disco ca revoke` can revoke this key without affecting any other.
 
 use crate::cluster::certificate;
 use crate::folder::context::{ClusterFile, Context, Identity, JOURNAL};

@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
-/// How many messages may be read from the archive before the cluster takes them.
+/// How many pieces of the archive may be read ahead while they wait to be sent to the cluster.
 const AHEAD: usize = 4;
 /// How often to show how much was sent.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
@@ -113,7 +113,7 @@ impl Archive {
                     let failure = Failure::negative(what).because(status.message());
                     return Err(match owner(name) {
                         Some(_) if is_image_name(name) => failure,
-                        // An archive beside cluster.js has no name that Docker knows.
+                        // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.
                         Some(_) => failure.hint("`docker save IMAGE -o FILE` writes an archive for this"),
                         None => failure.hint(format!("docker save {name} | disco image push {name}")),
                     });

@@ -39,7 +39,7 @@ pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
 /// this function creates one first. `name`: the name for the list of administrators, if the key is not on that list yet.
 ///
 /// # Errors
-/// The node does not issue a certificate, or it belongs to another cluster than this folder.
+/// The node does not issue a certificate, or the node and this folder belong to different clusters.
 pub async fn issue(context: &Context, client: &mut Client, name: &str) -> Result<(Identity, Vec<String>), Failure> {
     let what = CANNOT_ISSUE;
     let damaged = |e: &PkiError| Failure::error(what).caused_by(e);
@@ -90,8 +90,8 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
     if trust.identity().is_some_and(|own| matches!(own.subject, pki::Subject::Deploy(..))) {
         return Ok(());
     }
-    // Nodes renew their certificates later, after two thirds of the lifetime. A person may leave a folder unused for months. With this
-    // rule, its certificate is still valid half a year after the last use.
+    // Renew after half of the lifetime, not after two thirds as nodes do, because a person may leave a folder unused for months. This way,
+    // the certificate is still valid half a year after the last use.
     let half = |own: &pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
     let is_old = trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
     let certificates = trust.certificate_status();
@@ -123,9 +123,9 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
     context.write_identity(&identity)
 }
 
-/// Whether the certificate is older than the list of administrators. Since the list exists, the subject of a new certificate is the id of
-/// its key. Nodes of an earlier release still issue certificates with other subjects. In that case `disco` tries again after an hour, not
-/// with each command.
+/// Whether the certificate is older than the list of administrators. Releases that keep this list use the id of the key as the subject of
+/// each new certificate. Nodes of an earlier release still issue certificates with other subjects. In that case `disco` tries again after
+/// an hour, not with each command.
 fn is_unlisted(own: &pki::Identity) -> bool {
     let of_its_key = pki::Subject::Admin(pki::admin_id(&own.public_key).to_string());
     own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS

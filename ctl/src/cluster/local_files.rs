@@ -1,4 +1,4 @@
-//! Files and folders beside cluster.js that containers get: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//! Sends the local files and folders that cluster.js mounts into containers: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
 //! The cluster says which paths it wants. `disco` packs them once per command, and adds a list of their digests to the modules. So
 //! `disco plan` shows a changed file without sending it, and `disco apply` sends only what the cluster lacks.
@@ -24,7 +24,7 @@ use std::sync::Arc;
 pub struct LocalFiles(Vec<(String, Arc<PackedFiles>)>);
 
 impl LocalFiles {
-    /// Packs what the cluster wants, and lists it in the modules.
+    /// Packs the paths that the cluster asks for, and adds the list of their digests to the modules.
     ///
     /// # Errors
     /// A file is missing, cannot be read, or is too large.

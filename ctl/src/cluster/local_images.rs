@@ -35,7 +35,8 @@ struct Sent {
     digest: String,
 }
 
-/// Sends the images that the cluster lacks or that have changed. `names`: as cluster.js names them. Returns whether it sent any.
+/// Sends the images that the cluster lacks or that have changed. `names` are the image names as written in cluster.js. Returns whether it
+/// sent any.
 ///
 /// # Errors
 /// A file is missing, the image of a folder cannot be built, or the cluster does not take an image.
@@ -68,7 +69,7 @@ pub async fn send_changed(client: &mut Client, context: &Context, out: Out, proj
 struct Source {
     path: PathBuf,
     id: String,
-    /// The position in [`BUILDERS`] of the program that has built the image. `None`: the path is an archive.
+    /// The index in [`BUILDERS`] of the program that built the image. `None`: the path is an archive.
     builder: Option<usize>,
 }
 
@@ -79,7 +80,7 @@ impl Source {
         Ok(Source { path, id: digest.as_str().to_owned(), builder: None })
     }
 
-    /// The first program that exists builds the image. Its output goes to standard error.
+    /// Builds the image with the first builder program that is installed. Its output goes to standard error.
     async fn build(path: PathBuf) -> Result<Source, Failure> {
         let cannot = || Failure::negative(format!("cannot build the image of {}", path.display()));
         // The program writes the image's id into this new file.

@@ -1,5 +1,5 @@
-//! Sets the number of nodes and waits until the cluster has them. The number is replicated first; then the leader starts or
-//! terminates instances.
+//! Sets the number of nodes and waits until the cluster has that many. The number is replicated first; then the leader starts or terminates
+//! instances.
 
 use super::client::{CallError, Client};
 use super::rollout::STILL_MAX;
@@ -37,8 +37,8 @@ impl NotReady {
     }
 }
 
-/// Waits until `nodes` nodes are ready or stopped on purpose and no surplus instance exists, then at most [`VOTES_MAX`] for the right
-/// number of voters. Calls `tell` after each change. Call this only after [`set`] has returned: from then on, the leader reports this
+/// Waits until `nodes` nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most [`VOTES_MAX`] for the
+/// right number of voters. Calls `tell` after each change. Call this only after [`set`] has returned: from then on, the leader reports this
 /// number of nodes or a newer one.
 ///
 /// # Errors

@@ -12,7 +12,8 @@ use std::time::{Duration, Instant};
 
 /// If there is no progress for this long, the wait ends with an error. The cluster continues by itself.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
-/// The same limit if the missing tasks fit on no node. Waiting longer seldom helps: a person has to free resources or add a node.
+/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps: a person has to free
+/// resources or add a node.
 const UNPLACED_MAX: Duration = Duration::from_secs(5);
 /// How long the leader may take to load new modules. It may be busy with other hooks. If the leader changes, the new leader loads the
 /// modules from the beginning.
@@ -196,7 +197,7 @@ impl Reported {
     }
 }
 
-/// Makes one error of several failures. A single failure is returned unchanged.
+/// Combines several failures into one error. A single failure is returned unchanged.
 fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     if failed.len() < 2 {
         return failed.pop();
@@ -246,7 +247,7 @@ fn short_of(service: &v1::Service, progress: &Progress, still: Duration) -> Fail
 struct Progress {
     /// Healthy tasks of the newest version, including those that have ended as intended.
     new: u32,
-    /// Those of them that have ended.
+    /// How many of the `new` tasks have ended.
     ended: u32,
     /// Wanted tasks of older versions, except those on lost nodes.
     old: u32,
@@ -272,7 +273,8 @@ impl Progress {
         service.roll == "done" && (runs || !service.schedule.is_empty())
     }
 
-    /// `web 2/3 running, 1 of the previous version`. Counts like `disco status`: a task that has ended as intended does not run.
+    /// Returns a line like `web 2/3 running, 1 of the previous version`. As in `disco status`, a task that has ended as intended does not
+    /// count as running.
     fn line(&self, service: &v1::Service) -> String {
         if !service.schedule.is_empty() {
             return format!("{} has a schedule: {}", service.name, service.schedule);

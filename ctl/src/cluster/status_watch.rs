@@ -1,8 +1,8 @@
 //! The cluster's status, for commands that wait for something. A node sends the status after each change.
 //!
-//! Each wait begins with an ordinary read, and so does each new attempt after a stream has ended. So the time limits, the
-//! errors and the choice of the node are the same as for other requests. No change is lost in between, because each stream
-//! begins with the current status.
+//! Each wait begins with an ordinary read of the status. Another such read follows whenever a stream ends. So the time limits, the errors
+//! and the choice of the node are the same as for other requests. No change is lost in between, because each stream begins with the current
+//! status.
 
 use super::client::{CallError, Client};
 use proto::v1::{self, read_reply, read_request};
@@ -15,7 +15,8 @@ pub const QUIET: Duration = Duration::from_millis(250);
 /// After this time without a new status, an ordinary read finds out whether the cluster still answers. The stream alone cannot show this: a
 /// node that hangs or has lost the leader is as silent as a node without changes.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// A node refuses a new stream if it already serves its maximum number of streams. Then `disco` reads the status about once in this time.
+/// A node refuses a new stream if it already serves its maximum number of streams. In that case, `disco` polls the status at about this
+/// interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
@@ -38,8 +39,8 @@ impl StatusWatch {
             (Sent::Nothing, Some(last)) => last,
             (_, last) => {
                 let status = client.status(false).await?;
-                // The stream has not sent this status: open a new stream. If the read was only faster than the old stream, the new stream
-                // does no harm.
+                // If the read shows a change that the stream has not sent, open a new stream. This is harmless if the old stream was merely
+                // slower than the read.
                 if last.is_some_and(|last| last != status) {
                     self.stream = None;
                 }
@@ -82,7 +83,7 @@ enum Sent {
     Unknown,
 }
 
-/// `None` after [`OPEN_MAX`] if no node opens a stream.
+/// Opens a status stream. If no node accepts the request, returns `None` after [`OPEN_MAX`].
 async fn open(client: &mut Client) -> Option<Streaming<v1::ReadReply>> {
     let began = Instant::now();
     let opened = with_timeout(OPEN_MAX, client.watch(false, read_request::Query::Status(v1::StatusQuery {}))).await;

@@ -13,9 +13,9 @@ pub struct Watcher {
     stale: bool,
     query: read_request::Query,
     stream: Option<Streaming<v1::ReadReply>>,
-    /// After the first answer, retry without a time limit.
+    /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
     answered: bool,
-    /// When the first stream ended or failed after the last answer.
+    /// The time of the first stream end or stream failure since the last answer.
     refused_since: Option<Instant>,
     /// The last printed reason why no node answers: it is printed again only if it changes.
     told: String,
@@ -27,7 +27,7 @@ impl Watcher {
         Watcher { stale, query, stream: None, answered: false, refused_since: None, told: String::new() }
     }
 
-    /// For a caller that has already got the first answer with an ordinary read.
+    /// Use this if the caller already has the first answer from an ordinary read. The watcher then retries without a time limit.
     pub fn after_first_answer(mut self) -> Watcher {
         self.answered = true;
         self

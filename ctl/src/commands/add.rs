@@ -58,7 +58,7 @@ pub fn run(global: &Global, out: Out, file: &str, eject: bool) -> Result<Exit, F
 pub fn init(global: &Global, out: Out, provider: &str, file: &str, eject: bool) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let (mut files, next) = init::files(global, provider)?;
-    // The example's own service, which the Compose file replaces.
+    // Leave out the example's own service, because the Compose file replaces it.
     files.retain(|(name, _)| *name != "server.js");
     let addition = Addition::new(&context, out, file, eject, "")?;
     for (_, text) in files.iter_mut().filter(|(name, _)| *name == ENTRY) {
@@ -131,7 +131,8 @@ fn is_free(name: &str) -> bool {
     !WORDS.contains(&name)
 }
 
-/// The path of a Compose file inside the project folder. `file` begins at the current folder, or at the project folder.
+/// The path of a Compose file inside the project folder. A relative `file` is looked up in the current folder first, then in the project
+/// folder.
 fn inside(context: &Context, file: &str) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
     let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;
@@ -154,8 +155,8 @@ fn services(stack: &Stack) -> String {
     stack.services.iter().map(|(name, _)| name.as_str()).collect::<Vec<_>>().join(", ")
 }
 
-/// With `--eject`, the user must set the secrets, so this names them. Without it, cluster.js imports the Compose file, and `disco apply`
-/// sets them.
+/// With `--eject`, prints the names of the secrets, because the user must set them. Without `--eject`, cluster.js imports the Compose file,
+/// and `disco apply` sets the secrets.
 fn name_secrets(out: Out, addition: &Addition) {
     if addition.module.is_none() {
         return;

@@ -64,7 +64,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     progress.line(format!("loaded {}", modules.summary()));
     provider::change_ports(&session.context, session.out, status.open_ports.as_ref());
     let rolled = rollout::until_rolled(&mut session.client, &awaited(&project, &changes, &status), |words| progress.line(words)).await;
-    // Repair the provider's resources only after the rollout of the services, but even if a service does not run.
+    // Repair the provider's resources after the rollout of the services. Do so even if the rollout has failed.
     provider::repair_or_warning(&session.context, session.out);
     let status = rolled?;
     let names = unfinished(&project, &status);
@@ -75,8 +75,8 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     done(&session, &document, "applied")
 }
 
-/// The services to wait for: those that change now, or whose volume gets another size. If nothing changes, those that an earlier apply left
-/// unfinished: if an update has stopped, a second apply must not report success.
+/// The services to wait for: those that change now, and those whose volume is resized. If nothing changes, returns the services that an
+/// earlier apply left unfinished, because a second apply must not report success after an update has stopped.
 fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
     if changes.is_empty() {
         return unfinished(project, status);

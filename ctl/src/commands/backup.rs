@@ -1,6 +1,6 @@
 //! `disco volume backup` and `disco volume restore`: copies of volumes on other nodes.
 //!
-//! The cluster does the work, also if this process ends. This process only waits for the result.
+//! The cluster does the work, and continues even if this process ends. This process only waits for the result.
 
 use super::session::ClusterSession;
 use crate::cluster::status_watch::StatusWatch;
@@ -55,16 +55,16 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
     }
 }
 
-/// Where a copy goes to, and under which name.
+/// The node and the name for the restored volume.
 pub struct Target<'a> {
     pub to: Option<&'a str>,
     pub name: Option<&'a str>,
-    /// Take the last copy until this time; `None`: the newest one.
+    /// Use the last copy made at or before this time. `None`: use the newest copy.
     pub at_ms: Option<u64>,
     pub yes: bool,
 }
 
-/// Makes a volume from a copy. Without another name, it takes the place of the present volume.
+/// Makes a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
 pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
@@ -73,7 +73,8 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         Failure::negative(what.as_str()).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
     let until = all.iter().filter(|copy| target.at_ms.is_none_or(|at_ms| copy.at_ms <= at_ms));
-    // If a person names a time, a much older copy on another node would be a surprise.
+    // Prefer a copy in a bucket or on a live node, unless the user names a time. In that case, falling back to a much older copy on another
+    // node would be a surprise.
     let copy = until.max_by_key(|copy| (target.at_ms.is_some() || copy.place.node.is_empty() || is_alive(&copy.place.node), copy.at_ms));
     let copy = copy.ok_or_else(|| {
         let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest.at_ms));
@@ -87,7 +88,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let node = match target.to {
         Some(to) => node_named(status, to)?,
         None => {
-            // A service needs all its volumes on one node, and another one of them may be restored already.
+            // A service needs all its volumes on one node, and one of its other volumes may already be restored.
             let shared = status.volumes.iter().filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
             let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
             let mut nodes = [volume].into_iter().chain(shared).map(|volume| &volume.node).chain([&copies.node]).chain(ready);
@@ -117,7 +118,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             continue;
         }
-        // Numbers ascend, so a smaller one belongs to the present volume.
+        // Volume numbers only increase, so the restored volume has a higher number than the volume that it replaces.
         if status.volumes.iter().any(|volume| volume.name == name && volume.number > newest_number && volume.node == node.id) {
             return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old", node.name));
         }

@@ -20,7 +20,7 @@ use std::io::{ErrorKind, IsTerminal as _, stdin};
 use std::path::{Path, absolute};
 use std::time::Duration;
 
-/// A person who gets the file can try passphrases without a limit.
+/// The passphrase must be long, because an attacker who has the file can try any number of passphrases.
 const PASSPHRASE_BYTES_MIN: usize = 12;
 const PIECE_MAX: Duration = Duration::from_secs(60);
 
@@ -30,10 +30,11 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
     let passphrase = new_passphrase(session.out).await?;
     if let Some(earlier) = earlier {
-        // A person who has lost a cluster may type `backup` for `restore`.
+        // Never overwrite another cluster's backup: a person who has lost a cluster may type `backup` instead of `restore`.
         let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
         if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
-            let failure = Failure::negative(what).because("this file exists, and has another passphrase or is of another cluster");
+            let failure =
+                Failure::negative(what).because("this file exists, and has a different passphrase or belongs to a different cluster");
             return Err(failure.hint("choose another name"));
         }
     }
@@ -69,7 +70,8 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Refuses to replace another file than a backup, and a folder that does not exist. Returns the file that is there.
+/// Fails if `path` is a file that is not a backup, or if its folder does not exist. Returns the content of the existing backup, if there is
+/// one.
 fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     match read_whole(path, BACKUP_BYTES_MAX as u64) {
         Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(Some(bytes)),
@@ -80,14 +82,14 @@ fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
 }
 
 async fn passphrase(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
-    // A core dump would contain the passphrase and all secrets. A process may always lower its own limit.
+    // Disable core dumps, because they would contain the passphrase and all secrets. A process may always lower its own limit.
     let _ = set_soft_limit(Resource::Core, Some(0));
     if stdin().is_terminal() { hidden(out, what).await } else { secret::from_stdin() }
 }
 
 async fn new_passphrase(out: Out) -> Result<Vec<u8>, Failure> {
     let first = passphrase(out, "passphrase for this backup and the nightly ones").await?;
-    // `age` reads a passphrase as one line from the terminal.
+    // Refuse control characters, because the `age` tool reads a passphrase as one line from the terminal.
     if first.len() < PASSPHRASE_BYTES_MIN || first.iter().any(u8::is_ascii_control) {
         return Err(Failure::negative(format!("the passphrase must be one line of at least {PASSPHRASE_BYTES_MIN} characters"))
             .hint("without a terminal, `disco` reads it from standard input"));

@@ -24,7 +24,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent)
     show(run_scripts(project, true).await?).await
 }
 
-/// Runs client.js. `loads`: then sends cluster.js to the cluster.
+/// Runs client.js. If `loads` is true, also sends cluster.js to the cluster afterwards.
 pub(super) async fn run_scripts(project: Project, loads: bool) -> Result<Project, Failure> {
     let (context, yes) = (project.context.clone(), project.consent.yes);
     let ops = Ops::new(project, yes);

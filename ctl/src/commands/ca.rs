@@ -2,8 +2,8 @@
 //! authority (CA) while everything keeps running.
 //!
 //! The replacement has several stages. The cluster reports when every node is ready for the next stage, and this command then starts that
-//! stage. So the command can get a new certificate for its own folder before the old CA is dropped. After an interruption, run the command
-//! again: it continues at the same stage.
+//! stage. This lets the command get a new certificate for its own folder before the old CA is dropped. After an interruption, run the
+//! command again: it continues at the same stage.
 
 use super::{admins, connect, session::ClusterSession};
 use crate::args::table::CaCommand;
@@ -20,14 +20,14 @@ use proto::{
 use std::time::{Duration, Instant};
 
 const WHAT: &str = "cannot replace the certificate authority";
-/// With `--force`: how much more time a node gets for a stage if it is not lost.
+/// With `--force`, a node that is slow but not lost gets this much extra time for a stage.
 const SLOW_MAX: Duration = Duration::from_secs(60);
 
 /// Which nodes each stage waits for, and how long. Nodes that are not lost need only seconds.
 struct Wait {
     time_limit: Duration,
     force: bool,
-    /// Nodes without which the command continued at an earlier stage. Later stages do not wait for them either.
+    /// Nodes that an earlier stage stopped waiting for. Later stages do not wait for them either.
     left_behind: Vec<String>,
 }
 
@@ -95,7 +95,7 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
         let Some(change) = status.ca.clone() else { return Ok(index) };
         let waits = change.waits_for.join(", ");
         let late = wait.is_over(began, &change.waits_for);
-        // Continue only without lost nodes. A node that is not lost is only slow.
+        // `--force` skips only lost nodes. Any other node is merely slow, so keep waiting for it.
         let lost = |name: &String| status.nodes.iter().any(|node| node.name == *name && node.state == "lost");
         let all_lost = change.waits_for.iter().all(lost);
         if waits.is_empty() || wait.force && late && all_lost {
@@ -130,7 +130,7 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
     }
 }
 
-/// Gets a certificate for this folder from the newest CA that issues them.
+/// Gets a certificate for this folder from the newest CA that is already issuing certificates.
 async fn certify(session: &mut ClusterSession, spawner: &Spawner) -> Result<(), Failure> {
     if session.context.socket.is_some() {
         return Ok(());

@@ -47,7 +47,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
     let key = pki::new_key();
     let csr = pki::new_csr(&key).map_err(|e| broken(&e))?;
     let reply = session.client.issue_admin(csr, &name, deploy.as_ref()).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
-    // An older release does not know certificates for one project, and signs an administrator's instead. So check what the node signed.
+    // An older release does not know certificates for one project, and signs an administrator's certificate instead. So check what the node
+    // signed.
     let signed = pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let is_asked_for = match (&deploy, &signed.subject) {
         (Some(project), pki::Subject::Deploy(_, of)) => project == of,

@@ -1,4 +1,4 @@
-//! `disco cp FROM TO`: copies a file or a folder to or from the environment of a task, like its container.
+//! `disco cp FROM TO`: copies a file or a folder to or from a task's environment (for example, its container).
 //!
 //! `tar` packs the data on one side and unpacks it on the other, so both sides need `tar`. On the task's side, `tar` runs with the rights
 //! of the task.
@@ -88,7 +88,7 @@ pub async fn run(mut session: ClusterSession, from: &str, to: &str) -> Result<Ex
     Ok(Exit::Done)
 }
 
-/// Splits a path into its folder and its last name.
+/// Splits a path into its parent folder and its last component.
 fn parts(path: &Path) -> Result<(String, String), String> {
     let name = path.file_name().ok_or_else(|| format!("{} does not end with the name of a file or folder", path.display()))?;
     let folder = path.parent().filter(|folder| !folder.as_os_str().is_empty()).unwrap_or(Path::new("."));

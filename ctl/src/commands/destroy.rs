@@ -26,7 +26,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
     let mut left = Vec::new();
     if let Some(name) = &name {
         let status = project.status(TimeLimits { answered: Duration::from_secs(5), unreached: Duration::from_secs(1) }).await;
-        // There may be no leader, or this folder never got a certificate.
+        // Continue without a status if necessary: there may be no leader, or this folder may never have received a certificate.
         let status = status.ok().flatten();
         let data = status
             .as_ref()
@@ -71,7 +71,7 @@ fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<Str
     Ok(left)
 }
 
-/// The data that ends with the cluster, as a part of the question: the person must see the names of the volumes.
+/// Describes the data that will be deleted, for the confirmation question. The user must see the names of the volumes.
 fn all_data(status: &v1::Status) -> String {
     // If the name begins with `/`, it is a node's own folder, which `disco destroy` does not delete.
     let volumes = status.volumes.iter().filter(|volume| !volume.name.starts_with('/'));

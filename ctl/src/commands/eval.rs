@@ -23,7 +23,8 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-/// The value as JSON, from the text that the leader prints. What JSON cannot express, such as a function, stays this text.
+/// Converts the text that the leader prints to a JSON value. If JSON cannot express the value (a function, for example), the text is
+/// returned as a string.
 ///
 /// # Errors
 /// The value is so long that the leader has cut it.

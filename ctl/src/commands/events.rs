@@ -29,8 +29,8 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
     loop {
         let answer = watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
         let many = print(&session, project.as_ref(), answer, &mut last)?;
-        // Each answer contains all events after the one that the request names, up to a maximum. So name a later event before an answer
-        // reaches this maximum.
+        // Each answer contains all events after the event id in the request, up to `PAGE` events. So renew the request with a later id
+        // before the answers reach this limit.
         if many >= PAGE as usize / 2 {
             watcher.ask(question(last));
         }

@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Bytes of input in one message.
 const PIECE: usize = 16 * 1024;
-/// How many messages with input may wait.
+/// How many input messages may be queued.
 const AHEAD: usize = 4;
 /// The interval at which to check the size of the terminal.
 const RESIZE_LOOK: Duration = Duration::from_millis(250);

@@ -1,6 +1,6 @@
-//! `disco forward SERVICE PORT[:LOCALPORT]`: programs on this machine reach a port of a service at 127.0.0.1.
+//! `disco forward SERVICE PORT[:LOCALPORT]`: makes a service's port available at 127.0.0.1 on this machine.
 //!
-//! For each of their connections, `disco` opens a separate connection to the cluster, so that a stalled one does not block the others.
+//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled one does not block the others.
 
 use super::{service::find, session::ClusterSession};
 use crate::cluster::client::Client;
@@ -18,10 +18,10 @@ use std::net::{Ipv4Addr, Shutdown, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Bytes in one message, and how many messages may wait.
+/// `PIECE` is the number of bytes in one message. `AHEAD` is the number of messages that may be queued.
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 4;
-/// Connections at the same time. Others wait until one of them ends.
+/// The maximum number of simultaneous connections. Further connections wait until one ends.
 const CONNECTIONS_MAX: usize = 16;
 
 /// What every connection needs.
@@ -57,7 +57,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
         async move {
             if let Err(failure) = forward.carry(&socket).await {
                 forward.out.say(format!("a connection was closed: {}", failure.in_one_line()));
-                // Reset the connection instead of closing it: the program must not take a broken connection for a complete answer.
+                // Reset the connection instead of closing it: the program must not mistake a broken connection for a complete answer.
                 let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
             }
         }
@@ -78,7 +78,7 @@ fn listen(port: u16, local: u16) -> Result<Async<TcpListener>, Failure> {
     })
 }
 
-/// An open connection to the task: what goes there, and what comes from there.
+/// An open connection to the task: its sending half and its receiving half.
 type Ends = (async_channel::Sender<v1::TunnelPiece>, tonic::Streaming<v1::TunnelPiece>);
 
 impl Forward {

@@ -1,4 +1,4 @@
-//! Serves `grpc.health.v1` for `disco metrics --health`. The empty name means the cluster; every other name means a service of it.
+//! Serves `grpc.health.v1` for `disco metrics --health`. The empty name means the cluster; any other name means one of its services.
 
 use super::session::ClusterSession;
 use super::status::healthy;
@@ -18,7 +18,7 @@ use std::time::Duration;
 use tonic::codegen::Service as _;
 use tonic::{Request, Response, Status};
 
-/// How often to read the cluster's status. Callers get the newest result at once, so their number does not matter to the cluster.
+/// How often to read the cluster's status. Callers get the newest result at once, so more callers do not put more load on the cluster.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 64;

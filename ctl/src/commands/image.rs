@@ -1,4 +1,4 @@
-//! `disco image push | ls | rm`: images that the cluster has without a registry.
+//! `disco image push | ls | rm`: images that the cluster stores itself, without a registry.
 
 use super::session::ClusterSession;
 use crate::args::table::ImageCommand;

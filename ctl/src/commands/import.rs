@@ -1,4 +1,4 @@
-//! `disco volume import NAME FROM`: fills a new volume with a folder of this machine, or with a volume of Docker.
+//! `disco volume import NAME FROM`: fills a new volume with a folder of this machine, or with a Docker volume.
 //!
 //! `tar` or Docker packs the data, and a node unpacks it. Neither `disco` nor the node keeps more than a few pieces in memory.
 
@@ -23,12 +23,12 @@ const PIECE: usize = 64 * 1024;
 const AHEAD: usize = 4;
 /// How often to show how much was sent.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
-/// What `from` begins with for a volume of Docker.
+/// The prefix of `from` that marks a Docker volume.
 const DOCKER: &str = "docker:";
 /// An archive without files (POSIX.1-2017, "ustar Interchange Format": it ends with two blocks of zeros).
 const NO_FILES: [u8; 1024] = [0; 1024];
 
-/// `replace`: the new volume takes the place of one with this name.
+/// If `replace` is true, the new volume replaces an existing volume with the same name.
 pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Option<&str>, replace: bool) -> Result<Exit, Failure> {
     let what = format!("cannot import {from} into volume `{name}`");
     let name = session.project()?.full_name(name);
@@ -63,8 +63,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
             Some(Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) }))) => break data,
             Some(reply) => {
                 let why = reply.map_or_else(|status| status.message().to_owned(), |_| "the node has ended the connection".into());
-                // If the data could not be packed, the node only knows that it ended early. So prefer the error of the program that packs
-                // it.
+                // If packing failed, the node knows only that the data ended early. So prefer the error of the packing program.
                 drop(replies);
                 let own = match packing {
                     Some(packing) => packing.await.err(),
@@ -87,7 +86,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
 /// A program that writes an archive.
 struct Packer {
     program: Child,
-    /// Dropping it removes what Docker has made for this import.
+    /// Dropping this field removes the Docker image and container that were created for this import.
     _docker: Option<DockerObjects>,
 }
 
@@ -172,7 +171,7 @@ fn docker(arguments: &[&str], input: &[u8]) -> Result<String, String> {
     let command = Command::new("docker").args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn();
     let mut program = command.map_err(|error| format!("cannot run `docker`: {error}"))?;
     if let Some(mut stdin) = program.stdin.take() {
-        // If this fails, Docker has ended, and says why.
+        // A failed write means that Docker has exited. Its error output is reported below.
         let _ = stdin.write_all(input);
     }
     let output = program.wait_with_output().map_err(|error| error.to_string())?;

@@ -46,7 +46,7 @@ originate = true
 seeds = []
 ";
 
-/// `disco init --image`: writes the files with which machines form a cluster when they start, without `disco bootstrap`.
+/// `disco init --image`: writes the files that let machines form a cluster at boot, without `disco bootstrap`.
 pub fn image(global: &Global, out: Out) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     let folder = context.folder.join("image");

@@ -20,8 +20,8 @@ use std::io::IsTerminal as _;
 use std::time::Duration;
 
 const CANNOT: &str = "cannot show the logs";
-/// After a lost connection, the command repeats its request from this long before the newest printed line, because a slower node may not
-/// have sent all its lines of that time yet.
+/// After a lost connection, the command requests the logs again, starting this long before the newest printed line. The overlap is needed
+/// because a slower node may not have sent all its lines from that period yet.
 const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
 /// How long to wait before the next try if a node's log could not be read.
@@ -204,11 +204,12 @@ fn for_terminal(text: &[u8]) -> Vec<u8> {
     text.trim_end_matches('\r').chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect::<String>().into_bytes()
 }
 
-/// How much of each task's log was printed, to skip lines that come a second time. Requests are counted by node, not by task.
+/// How much of each task's log was printed, to skip lines that come a second time. For visitors' requests, the position is kept per node,
+/// not per task.
 #[derive(Default)]
 struct Seen {
     printed_to: BTreeMap<String, u64>,
-    /// After a repeated request: the position in each task's log up to which lines come a second time.
+    /// Set when a request is repeated. Lines up to this position in each task's log were already printed, and are skipped.
     skip_to: BTreeMap<String, u64>,
     newest_ms: u64,
 }

@@ -50,7 +50,7 @@ pub async fn run(
     Ok(Exit::Done)
 }
 
-/// Answers one request after the other, because the cluster asks all its nodes for each answer.
+/// Answers one request after the other, because each answer makes the cluster query all its nodes.
 struct Metrics(Mutex<ClusterSession>);
 
 impl Handler for Metrics {

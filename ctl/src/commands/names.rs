@@ -1,4 +1,5 @@
-//! `disco __names KIND`: names of this cluster, one a line. The completion scripts ask for them when a person presses Tab.
+//! `disco __names KIND`: prints the names of the cluster's services, nodes or other objects, one per line. The completion scripts ask for
+//! them when a person presses Tab.
 
 use super::session::ClusterSession;
 use crate::cluster::client::TimeLimits;

@@ -85,7 +85,8 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // The cluster refuses this too, but only after the node's own data is deleted below.
+    // Check now whether this node has the newest copy of a lost volume. The cluster would also refuse the removal, but only after the code
+    // below has deleted the node's own data.
     let is_lost =
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
@@ -114,7 +115,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     session.changed(&reply, format!("node {} is removed{keys}", node.name))
 }
 
-/// Finds a node by its name, its id, or a unique beginning of its id.
+/// Finds a node by its name, its id, or a unique prefix of its id.
 fn find<'a>(nodes: &'a [v1::Node], wanted: &str) -> Result<&'a v1::Node, Failure> {
     if let Some(node) = nodes.iter().find(|n| n.id == wanted) {
         return Ok(node);

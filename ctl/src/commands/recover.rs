@@ -4,8 +4,8 @@
 //! alone.
 //!
 //! Managers that do not answer may still run. If they formed a majority again later, there would be two clusters. So the provider must
-//! confirm that their instances are terminated, and also show that the survivor's instance runs. Otherwise a person must confirm it by
-//! typing the cluster's name.
+//! confirm that the instances of these managers are terminated, and also show that the survivor's instance runs. Otherwise the user must
+//! confirm that those managers are gone, by typing the cluster's name.
 
 use super::session::ClusterSession;
 use crate::cluster::client::{CallError, Client, TimeLimits};

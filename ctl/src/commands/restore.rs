@@ -39,7 +39,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
     }
     (project.consent, project.backup) = (Consent { yes, take_over: None }, Some(Backup { name: backup.state.name.clone(), content }));
     let mut project = bootstrap::run_scripts(project, false).await?;
-    // client.js need not call `scale()`.
+    // Make sure that the backup is sent: `scale()` sends it, but client.js may not have called `scale()`.
     project.send_backup(1).await?;
     if let Err(failure) = send_images(&mut project).await {
         out.say(format!("warning: {}", failure.in_one_line()));
@@ -73,7 +73,8 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }
 
-/// Sends the images and files that cluster.js takes from this folder: only the old managers had them. The modules stay those of the backup.
+/// Sends the images and files that cluster.js takes from this folder, because only the old managers had them. The cluster keeps the modules
+/// from the backup.
 async fn send_images(project: &mut Project) -> Result<(), Failure> {
     if !Modules::are_there(&project.context) {
         return Ok(());
@@ -116,8 +117,9 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
     }
 }
 
-/// A node for each volume that has none yet. The volumes of one old node stay together, because a service needs all its volumes on one node.
-/// They go to a node with the old one's labels, and among these to the one with its name, or else to the one with the fewest volumes.
+/// Chooses a node for each volume that has none yet. The volumes of one old node stay together, because a service needs all its volumes on
+/// one node. The choice prefers nodes with the old node's labels, then the node with the old node's name, then the node with the fewest
+/// volumes.
 fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v1::Node)> {
     let old_node = |volume: &v1::Volume| Some(old.volume(&volume.name)?.node);
     let placed = status.volumes.iter().chain(arriving(status));

@@ -24,7 +24,7 @@ pub async fn run(session: ClusterSession, command: SecretCommand) -> Result<Exit
 }
 
 async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure> {
-    // A core dump would contain the value. A process may always lower its own limit.
+    // Disable core dumps, because they would contain the value. A process may always lower its own limit.
     let _ = set_soft_limit(Resource::Core, Some(0));
     let value = if stdin().is_terminal() {
         let what = name.strip_prefix(REGISTRY).map(|host| format!("USER:PASSWORD for {host}"));
@@ -38,8 +38,8 @@ async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure>
     session.changed(&reply, format!("secret {name} is set"))
 }
 
-/// Reads at most two bytes more than a value may have: a line end, and one byte with which the cluster refuses the value and names the
-/// limit.
+/// Reads at most two bytes more than a value may have. One byte is for a line end. The other makes an oversized value exceed the limit, so
+/// that the cluster refuses it and names the limit.
 pub(super) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);

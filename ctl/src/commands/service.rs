@@ -116,7 +116,7 @@ async fn change(
     };
     let status = match wait {
         true => Some(rollout::until_rolled(&mut session.client, &[name], |words| progress.line(words)).await?),
-        // The command has already succeeded, so an error does not matter here. Only `remember` needs the status.
+        // The command has already succeeded, so ignore an error here. The status is read only for `remember`.
         false => session.client.status(false).await.ok(),
     };
     if let Some(status) = status {

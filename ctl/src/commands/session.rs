@@ -25,7 +25,7 @@ impl ClusterSession {
         Ok(ClusterSession { out, context, client })
     }
 
-    /// The project that is meant by names without a project, such as `web`.
+    /// The project to which unqualified names such as `web` belong.
     ///
     /// # Errors
     /// The project's name is invalid, or cluster.js cannot be read.
@@ -34,7 +34,7 @@ impl ClusterSession {
     }
 
     /// The status, and how much memory and processor time the nodes use. People need the status most when there is no leader. So in that
-    /// case, a node answers from its own copy, which may be out of date.
+    /// case, this asks a node for its own copy, which may be out of date.
     ///
     /// # Errors
     /// No node answers, or this folder has no access.

@@ -27,7 +27,7 @@ use std::time::Duration;
 const CANNOT: &str = "cannot show the status";
 /// The interval at which the command redraws a terminal even without changes, because the screen shows ages.
 const REDRAW: Duration = Duration::from_secs(1);
-/// How often to ask how many requests the public services got.
+/// How often to read the request counts of the public services.
 const MEASURE: Duration = Duration::from_secs(2);
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, stale: bool) -> Result<Exit, Failure> {
@@ -75,7 +75,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
     let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
     let terminal = std::io::stdout().is_terminal() && !session.out.json;
     let visitors = Visitors::default();
-    // The session's client waits for changes, so measuring needs another one.
+    // The session's client waits for changes, so measuring needs a second client.
     let client = Client::open(&session.context, spawner)?;
     let measuring = async {
         if terminal {

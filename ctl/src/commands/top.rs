@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 /// Time between two measurements.
 const EVERY: Duration = Duration::from_secs(2);
 
-/// What was counted until a point in time.
+/// The values of the usage counters at one point in time.
 pub(super) struct Times {
     at: Instant,
     /// Processor time in microseconds: of nodes by their id, and of tasks by their name.

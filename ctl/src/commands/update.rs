@@ -1,5 +1,5 @@
-//! `disco service update`: makes services run the newest images of the same names. From time to time, registries give a name like `nginx:1`
-//! to a newer image.
+//! `disco service update`: makes each service run the newest image that has its image name. From time to time, a registry points a name
+//! like `nginx:1` at a newer image.
 
 use super::session::ClusterSession;
 use crate::cluster::rollout;
@@ -9,7 +9,7 @@ use crate::terminal::text::plain;
 use proto::v1::{self, write_request::Op};
 use serde_json::{Value, json};
 
-/// `services`: their full names. All have an image.
+/// `services` are the full names of the services to update. Each of them has an image.
 pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool) -> Result<Exit, Failure> {
     let (mut updated, mut document) = (Vec::new(), Vec::new());
     for name in services {

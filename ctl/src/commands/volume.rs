@@ -51,7 +51,7 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).or_else(|| find_given_up(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
-    // The cluster does not manage folders of nodes, so it does not count their data.
+    // A name that begins with `/` is a node's own folder. The cluster does not manage such folders, so it does not measure their data.
     let data =
         if volume.name.starts_with('/') { None } else { Some(look(&mut session, volume).await.map_err(|f| f.inside(what.as_str()))?) };
     if session.out.json {
@@ -257,8 +257,8 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
     }
 }
 
-/// Finds a volume by its name in this project's files, or by its full name. Never returns a volume of another project that has the same
-/// short name: the command would delete the wrong data. The name of a folder of the node is its path.
+/// Finds a volume by the short name that this project uses for it, or by its full name. Never returns a volume of another project that has
+/// the same short name: the command would delete the wrong data. For a node's own folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
     volumes.iter().find(|volume| volume.name == full)
@@ -272,7 +272,7 @@ fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -
     };
     let full = project.full_name(name);
     let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // A volume that was moved or replaced is old: it comes back only by its number.
+    // The data that a move or a replacement left behind is outdated, so it can be selected only by its number.
     let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number);
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }

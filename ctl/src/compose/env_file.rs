@@ -1,7 +1,7 @@
 //! Reads files with variables: `.env` and those that `env_file` names.
 //!
-//! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values can contain variables: those that are
-//! known already, and those of earlier lines in the file.
+//! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values can refer to variables that are already
+//! known or that an earlier line of the file sets.
 
 use super::variables::expand;
 
@@ -59,7 +59,8 @@ pub fn parse_raw(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Vec<Line
     lines.map(variable).collect()
 }
 
-/// Returns the value without its quotes, whether variables in it stay as they are, and the text after its line.
+/// Returns the value without its quotes, whether the value is literal (its variables are not expanded), and the text after the value's
+/// line.
 fn value_at_start(text: &str) -> Result<(String, bool, &str), String> {
     let after_line = |text: &'_ str| text.find('\n').map_or(text.len(), |at| at + 1);
     let Some(quote) = text.chars().next().filter(|c| ['"', '\''].contains(c)) else {

@@ -1,4 +1,4 @@
-//! Reads single values of a Compose file. Each error names the place and what may stand there.
+//! Reads single values of a Compose file. Each error names the file and line, and says what is allowed there.
 
 use super::yaml::{Node, Place, Text, Value};
 
@@ -61,7 +61,7 @@ impl Node {
         Ok(map.0.iter().map(|entry| (entry.name.as_str(), &entry.value)).collect())
     }
 
-    /// A map, or a list with items like `NAME=VALUE`. `separators`: what may stand between name and value.
+    /// A map, or a list with items like `NAME=VALUE`. `separators` are the characters that may separate name and value.
     pub fn pairs(&self, separators: &[char]) -> Result<Vec<Pair>, String> {
         match &self.value {
             Value::Null => Ok(Vec::new()),

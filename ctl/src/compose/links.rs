@@ -3,7 +3,7 @@
 use super::service::{Member, Network};
 use std::collections::BTreeMap;
 
-/// The names by which one service calls others, and the services that they mean.
+/// Maps each host name that a service can use to the service that the name refers to.
 pub type Links = BTreeMap<String, String>;
 
 /// For each network that other stacks can join: its services, and their names in it.

@@ -14,7 +14,7 @@ use std::rc::Rc;
 const DEFAULTS: [&str; 4] = ["compose.yaml", "compose.yml", "docker-compose.yml", "docker-compose.yaml"];
 const OVERRIDES: [&str; 4] =
     ["compose.override.yaml", "compose.override.yml", "docker-compose.override.yml", "docker-compose.override.yaml"];
-/// How many files or services may include or extend each other in a row.
+/// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 
 /// Reads a text file. Tests pass a function that needs no files.
@@ -27,7 +27,7 @@ pub struct Loader<'a> {
     pub notes: &'a Notes,
 }
 
-/// Whether `docker compose` finds a file with this name by itself. Then the stack is called like its folder.
+/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after its folder.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
 }
@@ -46,8 +46,8 @@ pub fn plain_path(path: &Path) -> PathBuf {
 }
 
 impl Loader<'_> {
-    /// The content of the file, its override files and its included files. Each service has the fields of those that it extends. `path`:
-    /// absolute.
+    /// The content of the file, its override files and its included files. Each service includes the fields of the services that it
+    /// extends. `path` must be absolute.
     ///
     /// # Errors
     /// A file is missing or wrong. The message names file and line.
@@ -65,7 +65,7 @@ impl Loader<'_> {
         self.complete(top, variables, 0)
     }
 
-    /// The known variables, and those of this file, like `.env`. A variable that is known already keeps its value.
+    /// Returns `variables` plus the variables of the file at `path`, such as `.env`. A variable that is known already keeps its value.
     ///
     /// # Errors
     /// The file exists and cannot be read, or one of its lines is wrong.

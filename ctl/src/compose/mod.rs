@@ -1,7 +1,7 @@
 //! Turns a Compose file into declarations of services. People need not change the file for this.
 //!
-//! `disco` reads the file; nodes get only the result. A stack `blog` with the service `db` declares the service `blog-db`, which the others
-//! in the stack call `db`.
+//! `disco` reads the file; nodes get only the result. A stack `blog` with the service `db` declares the service `blog-db`. The other
+//! services of the stack reach it under the name `db`.
 
 mod env_file;
 mod fields;
@@ -104,7 +104,7 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     Ok(Stack { services, networks, file: file.to_owned(), secrets: secrets.into_values(), warnings: notes.into_texts(), name })
 }
 
-/// Compose's rule for names of projects: letters, which become lowercase, digits, `-` and `_`. Other characters are left out.
+/// Applies Compose's rule for project names: keeps letters (converted to lowercase), digits, `-` and `_`. Other characters are left out.
 fn stack_name(name: &str) -> String {
     let plain = |c: &char| c.is_ascii_lowercase() || c.is_ascii_digit() || ['-', '_'].contains(c);
     let name: String = name.to_ascii_lowercase().chars().filter(plain).collect();
@@ -123,7 +123,7 @@ fn check_sections(top: &Map, file: &str) -> Result<(), String> {
     }
 }
 
-/// The service, if it is started: it has no profiles, or one of them is active.
+/// Returns the service if it should be started, which means that it has no profiles or that one of its profiles is active.
 fn is_active<'a>(entry: &'a Entry, variables: &Variables, notes: &Notes) -> Result<Option<&'a Entry>, String> {
     let Value::Map(fields) = &entry.value.value else { return Ok(Some(entry)) };
     let profiles = fields.get("profiles").map_or(Ok(Vec::new()), |node| node.strings())?;

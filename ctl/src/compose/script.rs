@@ -1,4 +1,5 @@
-//! Writes a stack as JavaScript: as the module that replaces an imported Compose file, and as a cluster.js that people read and change.
+//! Writes a stack as JavaScript, in two forms: the module that replaces an imported Compose file, and declarations that people can read and
+//! edit in cluster.js.
 
 use super::Stack;
 use serde_json::{Map, Value, json};
@@ -28,7 +29,7 @@ pub fn declarations(stack: &Stack) -> String {
     text
 }
 
-/// A value in one line if it fits, otherwise with one entry in each line. `used`: how many other characters the line has.
+/// Formats a value on one line if it fits, otherwise with one entry per line. `used`: how many other characters the line has.
 fn object(value: &Value, indent: usize, used: usize) -> String {
     let line = one_line(value);
     if used.max(indent) + line.len() <= WIDTH {
@@ -88,7 +89,7 @@ fn key_of(name: &str) -> String {
     }
 }
 
-/// A JSON string is also a string of JavaScript.
+/// Quotes a text as JSON, which is also a valid JavaScript string literal.
 fn text_of(text: &str) -> String {
     Value::from(text).to_string()
 }

@@ -26,7 +26,8 @@ impl Secrets {
         self.values.into_inner()
     }
 
-    /// The text as a value of the declaration. `owner`: the service, and `name`: the variable or file for which it needs the text.
+    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner` is the service, and `name` is the
+    /// variable or file that needs the text.
     pub fn value(&self, text: &Text, owner: &str, name: &str) -> Value {
         match text.variable() {
             _ if !text.is_private() => json!(text.text),
@@ -35,7 +36,7 @@ impl Secrets {
         }
     }
 
-    /// Keeps a private value. Services share the secret of a variable if the variable has the same value for them.
+    /// Keeps a private value. Services that use the same variable with the same value share one secret.
     pub fn keep(&self, name: &str, owner: &str, value: &str) -> Value {
         // A secret cannot be empty, and an empty text reveals nothing.
         if value.is_empty() {
@@ -51,7 +52,7 @@ impl Secrets {
     }
 }
 
-/// A name that `disco secret set` accepts. A name that must be changed or cut gets a digest, so that it stays different from others.
+/// A name that `disco secret set` accepts. If the name has to be changed or shortened, a digest is appended to keep it unique.
 fn secret_name(name: &str) -> String {
     let plain: String = name.chars().map(|c| if c.is_ascii_alphanumeric() || "-_.".contains(c) { c } else { '-' }).collect();
     if plain.len() <= NAME_BYTES_MAX && plain == name {

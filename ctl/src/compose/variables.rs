@@ -7,7 +7,7 @@ use super::yaml::{Map, Node, Place, Text, Value};
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-/// How deep defaults may contain each other.
+/// The maximum nesting depth of defaults.
 const DEPTH_MAX: usize = 32;
 
 /// Values of variables. An earlier set takes precedence over a later one.
@@ -106,7 +106,7 @@ impl Expansion<'_> {
         }
     }
 
-    /// `inside`: what stands between the braces.
+    /// `inside` is the text between the braces.
     fn braced(&mut self, inside: &str, into: &mut Text, depth: usize) -> Result<(), String> {
         let name = name_at_start(inside);
         let rest = &inside[name.len()..];
@@ -138,7 +138,7 @@ impl Expansion<'_> {
     }
 }
 
-/// The position of the brace that closes the one before `text`.
+/// `text` follows an opening brace. Returns the position of the matching closing brace.
 fn closing_brace(text: &str) -> Option<usize> {
     let mut open = 1_usize;
     text.char_indices().find_map(|(at, c)| {

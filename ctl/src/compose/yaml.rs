@@ -12,7 +12,7 @@ use std::rc::Rc;
 /// Maximum number of values in a file. An alias counts as all values that it stands for: otherwise, a few nested aliases could fill the
 /// memory.
 const NODES_MAX: usize = 100_000;
-/// How deep lists and maps may contain each other.
+/// The maximum nesting depth of lists and maps.
 const DEPTH_MAX: usize = 64;
 
 /// A file with YAML.
@@ -20,11 +20,11 @@ const DEPTH_MAX: usize = 64;
 pub struct File {
     /// The path inside the project folder, as messages show it.
     pub name: String,
-    /// The absolute folder in which relative paths of this file begin.
+    /// The absolute path of the folder against which relative paths in this file are resolved.
     pub folder: PathBuf,
 }
 
-/// Where a value stands.
+/// The file and line of a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Place {
     pub file: Rc<File>,
@@ -85,7 +85,7 @@ impl Text {
         !self.private.is_empty()
     }
 
-    /// The variable of which this text is the whole value.
+    /// If the whole text is the value of one variable, returns that variable's name.
     pub fn variable(&self) -> Option<&str> {
         let [part] = &self.private[..] else { return None };
         (part.bytes == (0..self.text.len())).then_some(&part.variable)
@@ -117,7 +117,7 @@ impl Text {
     }
 }
 
-/// How a file that is merged into another one changes a value there.
+/// A YAML tag that controls how a value is merged into the same value of an earlier file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tag {
     /// `!reset`: removes the value.
@@ -274,7 +274,7 @@ impl<'a> Reader<'a> {
                 None => map.0.push(Entry { name, place: key.place, value }),
             }
         }
-        // The map's own entries replace those that it takes over, wherever `<<` stands (https://yaml.org/type/merge.html).
+        // The map's own entries take precedence over merged entries, wherever `<<` appears (https://yaml.org/type/merge.html).
         for source in merged {
             for entry in taken_over(source)? {
                 if map.get(&entry.name).is_none() {

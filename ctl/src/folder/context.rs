@@ -5,10 +5,10 @@
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
 //! - `stopped`: the ids of the instances that a person wants stopped
-//! - `images`: what the images were made of that this folder has sent (`cluster/local_images.rs`)
+//! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder sent to the cluster last
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
-//! - `instances/` for the provider `local`; for others a file that is called like the provider: `hosts.json`, `aws.json`
+//! - `instances/` for the provider `local`; for other providers, a file named after the provider: `hosts.json`, `aws.json`
 //!
 //! All files except the lock and the journal are replaced as a whole, never changed in place.
 
@@ -60,7 +60,7 @@ impl ClusterFile {
         self.id.parse().ok()
     }
 
-    /// Whether the nodes advertise private addresses that this machine cannot reach: in a cloud they do.
+    /// Whether the nodes advertise private addresses that this machine cannot reach, as they do in a cloud.
     pub fn is_elsewhere(&self) -> bool {
         !["", "local", "hosts"].contains(&self.provider.as_str())
     }
@@ -278,8 +278,8 @@ impl Context {
         }
     }
 
-    /// The ids of the instances that a person wants stopped, as the cluster last reported them. If no node answers, `bootstrap` starts the
-    /// other instances first, and starts the stopped ones only if the others elect no leader.
+    /// The ids of the instances that a person wants stopped, as the cluster last reported them. If no node answers, `bootstrap` first
+    /// starts all other instances. It starts the listed ones only if the others elect no leader.
     ///
     /// # Errors
     /// The file exists and cannot be read.

@@ -70,7 +70,7 @@ impl Journal {
     /// Opens the journal for further records. If there is none, it is created.
     ///
     /// # Errors
-    /// The file cannot be read, is too large, or is damaged in another place than an incomplete last line.
+    /// The file cannot be read, is too large, or has any damage other than an incomplete last line.
     pub fn open(path: &Path) -> Result<Journal, JournalError> {
         let read = |source| JournalError::Read { path: path.to_owned(), source };
         let fresh = !path.exists();

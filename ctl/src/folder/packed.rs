@@ -52,7 +52,8 @@ enum What {
     Link { target: Vec<u8> },
 }
 
-/// The place of a path that cluster.js names, like `./site`. The path comes from a node, which must not be able to get other files.
+/// Resolves a path that cluster.js names, like `./site`. The path is checked because it comes from a node, and a node must not be able to
+/// request arbitrary files.
 ///
 /// # Errors
 /// The path leads out of the project folder, or into a folder with keys.
@@ -78,7 +79,7 @@ impl PackedFiles {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             about => about.map_err(|error| unreadable(&place, &error))?,
         };
-        // A link may lead to the keys by another path.
+        // Check the real path too, because a symbolic link may lead into `.disco/`, which holds the keys.
         let real = fs::canonicalize(&place).map_err(|error| unreadable(&place, &error))?;
         if real.components().any(|part| part.as_os_str() == OWN) {
             return Err(Failure::negative(format!("{path} cannot be sent to the cluster")).because(format!("it leads into {OWN}/")));
@@ -181,7 +182,7 @@ fn time_of(path: &Path, bytes: u64) -> io::Result<u64> {
     Ok(1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000)
 }
 
-/// What is at a path, and everything in it.
+/// The result of scanning a file or folder recursively.
 #[derive(Default)]
 struct Found {
     entries: Vec<Entry>,
@@ -207,7 +208,7 @@ impl Found {
             let mut inside = fs::read_dir(&path).and_then(Iterator::collect::<io::Result<Vec<_>>>).map_err(failed)?;
             inside.sort_by_key(fs::DirEntry::file_name);
             self.entries.push(Entry { path, name: name.clone(), mode, what: What::Folder });
-            // A folder inside this one may be a project, too, and have keys.
+            // Skip `.disco/` at every level: a subfolder may also be a project folder with its own keys.
             inside.retain(|entry| entry.file_name() != OWN);
             for entry in inside {
                 let about = entry.metadata().map_err(|error| unreadable(&entry.path(), &error))?;

@@ -1,8 +1,8 @@
 //! Removes `.disco/`, in an order that allows an interruption between any two files.
 //!
-//! The removal starts when the cluster does not exist any more. `disco` removes these files last: the provider's files, with which it finds
-//! machines, the two files that name the cluster, and the lock file. So the remaining files show whether there may still be machines to
-//! look for.
+//! The removal starts when the cluster does not exist any more. `disco` removes three groups of files last: first the provider's files,
+//! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
+//! whether there may still be machines to look for.
 
 use crate::folder::context::{CLUSTER, Context, JOURNAL, LOCK, Lock};
 use crate::terminal::message::Failure;
@@ -35,8 +35,8 @@ impl Context {
         })
     }
 
-    /// Removes `.disco/`. The files that name the cluster and the lock file are removed last, so that an interrupted removal
-    /// can be repeated.
+    /// Removes `.disco/`. The lock file and the files that name the cluster are removed last, so that an interrupted removal can be
+    /// repeated.
     pub fn remove_disco(&self, lock: Lock) -> Result<(), Failure> {
         let folder = self.disco();
         let broken = |path: &Path, e: &dyn std::error::Error| Failure::error(format!("cannot remove {}", path.display())).caused_by(e);

@@ -1,7 +1,7 @@
 //! Writes tar archives.
 //!
-//! The same files must always give the same bytes, also with later releases, because services restart when the digest of their files
-//! changes. So this code does not depend on a library, which may write the same archive in another way one day.
+//! The same files must always give the same bytes, even in later releases, because services restart when the digest of their files changes.
+//! So this code does not depend on a library, whose output could change one day.
 
 use std::io::{self, Write};
 
@@ -37,7 +37,7 @@ impl Header<'_> {
             Kind::Folder => (b'5', 0, &b""[..]),
             Kind::Link { target } => (b'2', 0, target),
         };
-        // GNU's form for long names: they are the content of an entry before this one.
+        // GNU tar stores a long name as the content of an extra entry that comes before the real entry.
         for (letter, text) in [(b'L', self.name), (b'K', target)] {
             if text.len() > NAME {
                 to.write_all(&block(b"././@LongLink", b"", letter, text.len() as u64 + 1, 0, 0))?;

@@ -1,8 +1,8 @@
-//! The SSH host key of a machine that does not exist yet. `disco` makes the key, and the machine gets it in its user data.
-//! During the first connection, another key replaces it.
+//! The SSH host key of a machine that does not exist yet. `disco` makes the key, and the machine gets it in its user data. This key is
+//! replaced during the first connection.
 //!
-//! So the first connection already knows which key to expect. But all processes on a machine can read its user data. For this reason, the
-//! machine then creates a new key that never leaves the machine, and uses the new key from then on.
+//! In this way, `disco` knows which key to expect even on the first connection. But all processes on a machine can read its user data. For
+//! this reason, the machine then creates a new key that never leaves the machine, and uses the new key from then on.
 
 use super::error::SshError;
 use super::machine::{Machine, QUICK};

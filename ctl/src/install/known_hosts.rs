@@ -5,7 +5,7 @@
 use ring::hmac;
 use russh::keys::{PublicKey, ssh_key::known_hosts::HostPatterns};
 
-/// A larger file is an error.
+/// The size limit for a known_hosts file. A larger file causes an error.
 pub const BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// What a file says about one machine.

@@ -1,8 +1,8 @@
 //! Logs in with the person's keys, in the same order as `ssh`: first the agent's keys that belong to the named files, then the agent's
 //! other keys, then the files themselves.
 //!
-//! An agent signs with each kind of key. With a file, `disco` has to sign itself, which it can do only with ed25519 and ECDSA keys without
-//! a passphrase.
+//! An agent can sign with any kind of key. With a key file, `disco` must compute the signature itself. It can do that only for ed25519 and
+//! ECDSA keys without a passphrase.
 
 use super::error::SshError;
 use super::target::Target;
@@ -75,8 +75,8 @@ fn load(path: &Path) -> Result<PrivateKey, String> {
     }
 }
 
-/// The public key that belongs to a file with a private key. It is in the file with `.pub` beside it, and also in the file itself, where it
-/// is not encrypted.
+/// Finds the public key for a private key file. Tries the `.pub` file beside it first, then the private key file itself, which stores the
+/// public key unencrypted.
 fn public_half(path: &Path) -> Option<PublicKey> {
     let mut beside = path.as_os_str().to_owned();
     beside.push(".pub");
@@ -88,7 +88,7 @@ fn public_half(path: &Path) -> Option<PublicKey> {
     })
 }
 
-/// The agent's keys, first those of the `named` files. An agent that does not answer counts as an agent without keys.
+/// Returns the agent's keys, with those that match `named` first. An agent that does not answer counts as an agent without keys.
 async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec<(PublicKey, String)> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Vec::new() };
     let keys = agent.request_identities().await.unwrap_or_default().into_iter().filter_map(|identity| match identity {

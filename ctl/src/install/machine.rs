@@ -58,11 +58,11 @@ pub struct Found {
     pub stranger: Option<String>,
 }
 
-/// What a node has of the cluster's keys.
+/// Which of the cluster's keys and certificates a node holds.
 pub struct ClusterKeys {
     /// The certificates of the CAs that it trusts, as PEM.
     pub trusted: String,
-    /// It has the keyring.
+    /// Whether the node has the keyring, which marks it as a manager.
     pub is_manager: bool,
 }
 
@@ -187,7 +187,7 @@ impl Machine {
         self.as_root(&format!("upload {path}"), &command, bytes, UPLOAD_MAX).await.map(drop)
     }
 
-    /// Stores a program on the node, which sends it to machines of another architecture.
+    /// Stores a program on the node, so that the node can send it to machines of a different architecture.
     pub async fn keep(&self, program: &Program) -> Result<(), SshError> {
         let sha256 = &program.sha256;
         let look = format!(
@@ -232,7 +232,7 @@ impl Machine {
         self.as_root("read the log", &command, Vec::new(), QUICK).await.unwrap_or_default().trim().to_owned()
     }
 
-    /// Starts an installed node with the program that it has. Returns `false` if something is missing for that.
+    /// Starts a node with the program that is already installed. Returns `false` if the program or the runner's systemd unit is missing.
     pub async fn start(&self) -> Result<bool, SshError> {
         let command = format!(
             "[ -x {} ] && [ -f {}/{} ] && systemctl --no-block start {} {} && echo started || true",
@@ -268,8 +268,8 @@ impl Machine {
         self.as_node("remove the data", &command, "", Vec::new(), QUICK).await.map(drop)
     }
 
-    /// Stops the node and its tasks, and removes everything that was installed, including the data. It is no error if something
-    /// is missing.
+    /// Stops the node and its tasks, and removes everything that was installed, including the data. Parts that are already missing do not
+    /// cause an error.
     pub async fn uninstall(&self) -> Result<(), SshError> {
         self.as_root_by_stdin("uninstall", unit::REMOVAL.to_owned(), SETUP_MAX).await.map(drop)
     }

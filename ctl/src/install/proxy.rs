@@ -28,8 +28,8 @@ impl Proxy {
         Ok((Proxy { command: shown, process }, stream))
     }
 
-    /// Ends the command. If it has printed an error, returns that one: it says more than `error`, which only reports the missing
-    /// connection.
+    /// Ends the command. If the command has printed an error, returns that error, because it says more than `error`, which only reports the
+    /// missing connection.
     pub fn explain(mut self, machine: &str, error: SshError) -> SshError {
         let _ = self.process.kill();
         let _ = self.process.wait();
@@ -37,7 +37,7 @@ impl Proxy {
         if let Some(mut stderr) = self.process.stderr.take() {
             let _ = stderr.read_to_string(&mut printed);
         }
-        // A wrong host key or a refused login is an answer of the machine itself.
+        // Keep errors such as a wrong host key or a refused login: they come from the machine itself, not from the proxy command.
         if printed.trim().is_empty() || !matches!(error, SshError::Protocol { .. } | SshError::Silent { .. }) {
             return error;
         }

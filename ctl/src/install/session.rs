@@ -15,7 +15,8 @@ use std::time::Duration;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-/// Limit for the time until the host key is checked. With it, a server that delays its answers is refused within five seconds.
+/// The time limit for the handshake, up to the check of the host key. With this limit, a server that delays its answers is refused within
+/// five seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_millis(4500);
 const LOGIN_MAX: Duration = Duration::from_secs(15);
 /// The maximum number of bytes that are kept of a command's stdout, and also of its stderr.

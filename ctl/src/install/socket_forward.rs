@@ -1,8 +1,7 @@
 //! Forwards a node's control socket to a socket on this machine. For each connection, a command on the node's machine copies the bytes.
 //!
-//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens them as the user who has
-//! logged in, whom the control socket refuses. So `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or
-//! doas.
+//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens them as the login user, and
+//! the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
 
 use super::session::Session;
 use super::thread::on_tokio;

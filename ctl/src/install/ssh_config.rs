@@ -122,8 +122,8 @@ fn agent(value: &str) -> Option<PathBuf> {
     }
 }
 
-/// `ssh` itself logs in to the last of the jump hosts, through the others, and connects its standard input and output from there to the
-/// machine.
+/// Builds the `ssh` command for `ProxyJump`. The command logs in to the last jump host through the earlier ones. From there, it forwards
+/// its standard input and output to the machine.
 fn jump_command(jumps: &str, config: &HostConfig, own_files: &[String]) -> Vec<String> {
     let (before, last) = jumps.rsplit_once(',').map_or((None, jumps), |(before, last)| (Some(before), last));
     let mut command = vec!["ssh".to_owned()];

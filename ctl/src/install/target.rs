@@ -25,7 +25,7 @@ pub struct Keys {
     pub agent: Option<PathBuf>,
     /// Private keys that are tried after those of the agent. Missing files are skipped.
     pub usual: Vec<PathBuf>,
-    /// Of the agent's keys, only those in `usual` are tried.
+    /// If true, an agent's key is tried only if it matches a file in `usual`.
     pub only_files: bool,
 }
 

@@ -24,7 +24,8 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let project = modules::project(&folder.context)?;
     let Some(status) = folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))? else { return Ok(()) };
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
-    // The cluster runs the services of a lost folder or of a backup. A person must see the difference before `disco` replaces them.
+    // After a takeover or a restore, the cluster runs services that this folder did not send. A person must see the difference before
+    // `disco` replaces them.
     if runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored()) {
         folder.progress.line(
             "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it",
@@ -46,7 +47,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
 pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
-    // The leader has to run the script to find out which images it wants. Leave that out if the script cannot name any.
+    // The leader has to run the script to find out which images it wants. Skip this step if the script cannot name any image.
     if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
         let (context, out) = (folder.context.clone(), folder.out);
         let client = folder.cluster_client()?;
@@ -67,8 +68,8 @@ async fn push(folder: &mut Folder, project: &Project, modules: &Modules) -> Resu
     Ok(reply.index)
 }
 
-/// `new`: the modules were sent just now. Then a service that does not run is an error. Otherwise `disco` only prints a line about this
-/// service.
+/// If `new` is true, the modules were just sent, and a service that does not run is an error. Otherwise `disco` only prints a line about
+/// such a service.
 async fn wait(folder: &mut Folder, project: &Project, modules: &Modules, new: bool) -> Result<(), Failure> {
     let progress = folder.progress;
     let client = folder.cluster_client()?;

@@ -45,7 +45,8 @@ pub struct Project {
     pub settled: Option<Settled>,
     /// What the person has agreed to on the command line.
     pub consent: Consent,
-    /// Set by a takeover of machines that `scale()` could end: `disco bootstrap` then runs no step of client.js, which may be a new file.
+    /// Set after a takeover on a provider where `scale()` can terminate machines. `disco bootstrap` then skips all steps of client.js,
+    /// because that file may be newly written.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<restore::Backup>,
@@ -117,7 +118,8 @@ pub trait Site: Sync {
         Ok(false)
     }
 
-    /// Ends the machines of this folder. Returns what did not end because it does not belong to the cluster, one sentence for each.
+    /// Ends the machines of this folder. Returns one sentence for each thing that was left running because it does not belong to the
+    /// cluster.
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure>;
 
     /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from another folder.
@@ -141,7 +143,7 @@ pub trait Site: Sync {
         Ok(Some("run `sudo discod runner --renew /run/disco/runner.sock` there, with the new discod".into()))
     }
 
-    /// Changes to the cluster's resources at the provider that were made without Disco, one line for each change.
+    /// Lists the changes that were made to the cluster's provider resources outside of Disco, one line for each change.
     fn drift(&self, _context: &Context) -> Result<Vec<String>, Failure> {
         Ok(Vec::new())
     }
@@ -156,7 +158,7 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// Opens the ports that services want to everybody, and closes the others. Returns what has changed.
+    /// Makes the ports that services request reachable from anywhere, and closes the other ports. Returns what has changed.
     fn change_ports(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
     }
@@ -166,8 +168,8 @@ pub trait Site: Sync {
         None
     }
 
-    /// Changes the stored launch parameters so that new machines fetch these programs (architecture, SHA-256), and returns all of
-    /// them. `None`: machines of this provider fetch no program.
+    /// Changes the stored launch parameters so that new machines fetch these programs (architecture, SHA-256). Returns all launch
+    /// parameters. `None`: machines of this provider fetch no program.
     fn launches_with(&self, _context: &Context, _programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
         Ok(None)
     }

@@ -16,7 +16,8 @@ pub struct Backup {
 }
 
 impl Project {
-    /// Refuses another name in client.js than that of the backup's cluster: cluster.js runs only in the cluster that it names.
+    /// Fails if the cluster name in client.js differs from the name in the backup, because cluster.js runs only in the cluster that it
+    /// names.
     pub fn check_restored_name(&self, name: &str) -> Result<(), Failure> {
         let Some(wanted) = self.backup.as_ref().filter(|backup| backup.name != name).map(|backup| plain(&backup.name)) else {
             return Ok(());
@@ -25,7 +26,7 @@ impl Project {
             .hint("write the same name in client.js"))
     }
 
-    /// Refuses a folder that has a cluster, unless a restore has made it.
+    /// Fails if the folder already has a cluster, unless a restore created that cluster.
     pub fn check_may_restore(&self) -> Result<(), Failure> {
         match &self.settled {
             Some(settled) if !settled.journal.is_new() && !self.is_restored() && !settled.journal.is_unfinished(STEP) => {
@@ -40,7 +41,7 @@ impl Project {
     /// Call this before the steps of client.js. A bootstrap must not continue a restore, because services would begin with empty volumes.
     ///
     /// # Errors
-    /// This is such a bootstrap, or the journal cannot be written.
+    /// A plain bootstrap finds an unfinished restore, or the journal cannot be written.
     pub fn begin_restore(&mut self) -> Result<(), Failure> {
         match (self.is_restored(), self.backup.is_some()) {
             (false, true) => self.begin(STEP),
@@ -52,7 +53,8 @@ impl Project {
         }
     }
 
-    /// Gives the backup to the cluster, if this is a restore and has not done so yet. `nodes`: how many nodes the cluster is going to have.
+    /// Sends the backup to the cluster, if this is a restore and the backup has not been sent yet. `nodes`: how many nodes the cluster is
+    /// going to have.
     ///
     /// # Errors
     /// client.js has made no node, or the cluster is neither new nor restored from this backup.
@@ -68,7 +70,7 @@ impl Project {
         Ok(())
     }
 
-    /// Whether this folder's cluster has got a backup.
+    /// Whether this folder's cluster was restored from a backup.
     pub fn is_restored(&self) -> bool {
         self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
     }

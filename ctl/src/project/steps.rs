@@ -28,8 +28,8 @@ pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Resu
     project.end(SCALE, outcome, |()| nodes.to_string())
 }
 
-/// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster first. Otherwise the leader would replace
-/// the instances that have ended.
+/// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster first. Without that notice, the leader would
+/// replace the terminated instances.
 ///
 /// Returns which machines keep running, one sentence for each.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {

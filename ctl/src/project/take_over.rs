@@ -30,7 +30,7 @@ pub struct Stranger {
     pub id: ClusterId,
     /// `None`: the machines do not tell the name.
     pub name: Option<String>,
-    /// The machines, as a subject with its verb: "host 10.0.0.1 is a node".
+    /// The beginning of a sentence about the machines, like "host 10.0.0.1 is a node".
     pub machines: String,
 }
 
@@ -85,7 +85,8 @@ impl Project {
         Ok(ClusterFile { id: id.to_string(), name, provider: own.provider })
     }
 
-    /// Makes this folder the folder of another cluster, and replaces its journal. Call this only if the folder has no cluster that runs.
+    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no cluster that
+    /// runs.
     ///
     /// # Errors
     /// A file cannot be written.

@@ -1,5 +1,5 @@
-//! `.disco/hosts.json`: the machines of a `hosts` cluster. Each is written there before `disco` changes it, so that `disco destroy`
-//! finds it even if client.js no longer lists it. A machine keeps its ordinal as long as it is in this file.
+//! `.disco/hosts.json`: the machines of a `hosts` cluster. `disco` records each machine in this file before it changes the machine, so that
+//! `disco destroy` finds the machine even if client.js no longer lists it. A machine keeps its ordinal as long as it is in this file.
 
 use crate::folder::context::Context;
 use crate::install::ssh_config::HostConfig;
@@ -17,7 +17,7 @@ pub struct HostsOptions {
     pub hosts: Vec<HostOption>,
 }
 
-/// One of these machines.
+/// One machine in the option `hosts`.
 #[derive(Deserialize)]
 pub struct HostOption {
     pub address: String,
@@ -44,7 +44,7 @@ pub struct Entry {
     /// What `address` stands for in the person's SSH configuration. The other nodes do not know that configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
-    /// `None` for this and for `port`: as the SSH configuration says.
+    /// If `user` or `port` is `None`, the value from the SSH configuration applies.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub user: Option<String>,
     #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -97,7 +97,7 @@ impl Inventory {
     }
 
     /// Records that a node has moved from the address `from` to the entry with this ordinal. If client.js no longer lists the former
-    /// address, its entry is removed, and the new entry gets its ordinal.
+    /// address, the old entry is removed, and the new entry takes over the old entry's ordinal.
     pub fn follow(&mut self, ordinal: u32, from: &str) {
         let is_former = |entry: &Entry| entry.ordinal != ordinal && !entry.listed && entry.node_address() == from;
         let former = self.hosts.iter().position(is_former).map(|at| self.hosts.remove(at));
@@ -143,7 +143,8 @@ impl Entry {
     }
 }
 
-/// `disco` must not log in as the node's user: removing a node ends all processes of that user, also the ones that remove it.
+/// `disco` must not log in as the node's user: removing a node ends all processes of that user, including the processes that carry out the
+/// removal.
 ///
 /// # Errors
 /// `user` is the node's user.

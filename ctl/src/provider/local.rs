@@ -27,7 +27,7 @@ pub struct Local;
 #[tonic::async_trait(?Send)]
 impl Site for Local {
     fn machines(&self, context: &Context, id: ClusterId, cluster: &ClusterFile) -> Result<Box<dyn Provider>, Failure> {
-        // It is no error yet if `discod` is missing: only the start of an instance needs it, and reports this error.
+        // A missing `discod` is not an error yet. Only starting an instance needs it, and that step reports the error.
         Ok(Box::new(LocalProvider::new(context.disco(), id, cluster.name.clone(), context.discod().unwrap_or_default())))
     }
 
@@ -188,7 +188,7 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 
 async fn destroy(project: &mut Project) -> Result<(), Failure> {
     let progress = project.progress;
-    // An unfinished launch may still create an instance, so repeat this until there is none.
+    // An unfinished launch may still create an instance, so repeat until no instance is left.
     loop {
         let seen = project.seen()?;
         if seen.is_empty() {

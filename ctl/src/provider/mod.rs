@@ -20,7 +20,7 @@ use proto::v1;
 /// its certificate through a control.sock does not know the provider.
 ///
 /// # Errors
-/// This `disco` does not know the provider: a newer one has written the folder.
+/// This `disco` does not know the provider: a newer version of `disco` has written the folder.
 pub fn site_of(kind: &str) -> Result<&'static dyn Site, Failure> {
     match kind {
         "" | "local" => Ok(&local::Local),
@@ -52,17 +52,19 @@ pub fn repair_or_warning(context: &Context, out: Out) {
     repaired.unwrap_or_else(|failure| warned(out, &failure)).iter().for_each(|line| out.say(format!("repaired: {line}")));
 }
 
-/// The ports that [`change_ports`] would open to everybody or close. `ports`: as the cluster lists them. A failure is only a warning.
+/// The ports that [`change_ports`] would open to everybody or close. `ports` is the cluster's list of open ports. A failure is only a
+/// warning.
 pub fn port_changes_or_warning(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) -> Vec<v1::PlannedChange> {
     of_folder(context).and_then(|site| site.port_changes(context, ports)).unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Opens the ports that services want to everybody, closes the others, and says so.
+/// Opens the ports that services request, so that everybody can reach them. Closes the other ports, and prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(of_folder(context), context, ports, |line| out.say(line));
 }
 
-/// The provider of the cluster that this folder has made. For a folder that has made none: `local`, which has nothing to change.
+/// The provider of the cluster that this folder has made. If the folder has not made a cluster, returns `local`, which has nothing to
+/// change.
 fn of_folder(context: &Context) -> Result<&'static dyn Site, Failure> {
     let cluster = context.own_cluster()?;
     site_of(cluster.as_ref().map_or("", |cluster| &cluster.provider))

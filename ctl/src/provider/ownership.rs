@@ -1,4 +1,5 @@
-//! Checks that a listed host is not another cluster's node, nor this cluster's node under another address, before `disco` deletes its data.
+//! Checks a listed host before `disco` deletes its data. The host must not be a node of another cluster, or a node of this cluster under a
+//! different address.
 //!
 //! People write the list of hosts by hand, and may list a machine under a new name. The cluster knows nodes by their addresses, so
 //! it would take that machine for a new host with a foreign node on it, and `disco` would delete the data of a working node. Instead, the
@@ -25,7 +26,8 @@ pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(
     }
 }
 
-/// A node runs as a user of its own, which is created and removed together with the node. So it must not be a user that existed before.
+/// A node runs as a user of its own, which is created and removed together with the node. So that user must not exist before the
+/// installation.
 ///
 /// # Errors
 /// The machine has a user of that name that `disco` did not create.
@@ -35,13 +37,13 @@ pub fn check_user(entry: &Entry, found: &Found) -> Result<(), Failure> {
         .hint(format!("disco creates a user of this name with the home {} for the node; rename the existing user", unit::DATA_DIR)))
 }
 
-/// Whether this node has the entry's address and has not left the cluster. It may be lost.
+/// Whether this node has the entry's address and has not left the cluster. A lost node also counts.
 pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
     node.address == entry.node_address() && node.state != "left"
 }
 
-/// The cluster's node on this machine, if the cluster knows it by another address than the entry's. The cluster may list a joining
-/// node before its identity is on its disk. Then the address in its configuration identifies it.
+/// The cluster's node on this machine, if the cluster knows that node by an address that differs from the entry's. The cluster may list a
+/// joining node before its identity is on its disk. Then the address in its configuration identifies it.
 pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,
@@ -66,7 +68,7 @@ pub fn check_addresses(listed: &[Entry]) -> Result<(), Failure> {
 /// # Errors
 /// client.js also lists the machine under the address that the cluster knows.
 pub fn check_listed_once(listed: &[Entry], entry: &Entry, node: &v1::Node) -> Result<(), Failure> {
-    // A node that is not `ready` cannot be reached there, so another machine may have that address now.
+    // A node that is not `ready` cannot be reached at its known address, so another machine may have that address now.
     let same = listed.iter().find(|other| other.address != entry.address && is_at(other, node) && node.state == "ready");
     let Some(same) = same else { return Ok(()) };
     Err(Failure::negative(format!("hosts {} and {} are the same machine", same.address, entry.address))

@@ -1,6 +1,6 @@
 //! Starts a cluster's instances again when no leader answers, for example after a reboot.
 //!
-//! A leader repairs the cluster by itself, so `disco` starts instances only if there is none. Instances that a person stopped stay
+//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. Instances that a person stopped stay
 //! stopped, unless the cluster gets no majority without them.
 
 use crate::cluster::client::TimeLimits;
@@ -13,13 +13,13 @@ use std::time::Duration;
 const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
 /// What differs between the providers.
 pub struct Again {
-    /// How long the started instances may take until a leader answers.
+    /// How long to wait for a leader's answer after instances were started.
     pub answers_within: Duration,
     /// Where a person finds the reason if no leader answers.
     pub hint: &'static str,
 }
 
-/// How long nodes that ran all the time may take until a leader answers.
+/// How long to wait for a leader's answer if no instance had to be started.
 const VOTE_MAX: Duration = Duration::from_secs(20);
 
 /// # Errors

@@ -12,7 +12,7 @@ pub fn planned(change: &v1::PlannedChange) -> Value {
     json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail })
 }
 
-/// An item of `ca ls --json`. `own`: the administrator is the folder that runs the command.
+/// An item of `ca ls --json`. `own`: the folder that runs the command uses this administrator's certificate.
 pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     json!({
         "name": admin.name,

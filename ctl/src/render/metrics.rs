@@ -100,7 +100,7 @@ fn of_certificates(page: &mut Page, status: &v1::Status) {
     page.family("disco_certificate_failing", "Whether the certificate cannot be ordered or renewed.", failing);
 }
 
-/// The service that calls. Visitors of a public port have none.
+/// The name of the calling service, or `public` if the callers are visitors of a public port.
 fn from(link: &v1::LinkUsage) -> &str {
     if link.service.is_empty() { "public" } else { &link.service }
 }
@@ -123,7 +123,8 @@ impl Page {
         self.family::<&str, _, 0>(name, help, [([], value)]);
     }
 
-    /// Metrics of one name. Those that only grow end with `_total`. Writes nothing if there are no samples.
+    /// Writes all samples of one metric. A name that ends with `_total` marks a counter, which only grows. Writes nothing if there are no
+    /// samples.
     fn family<L: AsRef<str>, V: Display, const N: usize>(
         &mut self,
         name: &str,

@@ -52,7 +52,7 @@ impl Public {
         Public { addresses: services.iter().map(shown).collect(), nodes }
     }
 
-    /// `traffic`: of each service; `None`: not measured.
+    /// `traffic` has the traffic of each service. It is `None` if traffic was not measured.
     pub fn screen(&self, traffic: Option<&BTreeMap<String, Traffic>>, paint: Paint) -> String {
         let mut text = String::new();
         if !self.addresses.is_empty() {

@@ -57,8 +57,8 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
     table.render(|h| paint.dim(h), colour)
 }
 
-/// Whether the task does what it should. The cluster decides this (`TaskRecord::is_healthy`). If a node of an earlier release has
-/// answered, the result is missing, and the states of the task and its node decide.
+/// Whether the task does what it should. The cluster decides this (`TaskRecord::is_healthy`). Nodes of earlier releases do not send that
+/// result. In that case, this function derives it from the states of the task and its node.
 pub fn is_healthy(task: &v1::Task, nodes: &[v1::Node]) -> bool {
     let is_lost = || nodes.iter().any(|node| node.id == task.node && node.state == "lost");
     task.healthy.unwrap_or_else(|| task.state == "exited" || task.state == "running" && !is_lost())
@@ -86,7 +86,7 @@ fn is_done(service: &v1::Service) -> bool {
     service.desired > 0 && ended == service.desired as usize && service.roll == "done"
 }
 
-/// The addresses of the healthy tasks that run. If the service declares several ports, only the one with the lowest number is shown.
+/// The addresses of the healthy tasks that run. If the service declares several ports, only the lowest declared port is shown.
 fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     let first = |task: &v1::Task| task.ports.iter().min_by_key(|(declared, _)| **declared).map(|(_, port)| *port);
     let mut all: Vec<String> = service

@@ -11,7 +11,7 @@ use std::fmt::Write as _;
 /// `disco status` shows at most this many events; `disco events` shows more.
 const EVENTS_SHOWN: usize = 8;
 
-/// The blocks of the screen that a small terminal may show in part, the least important one last: nodes, services, instances and events.
+/// The blocks that may be shortened to fit a small terminal, from most to least important: nodes, services, instances and events.
 pub const EXPENDABLE: [Expendable; 4] = [First(1), First(2), First(3), Last(5)];
 
 pub fn screen(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
@@ -96,7 +96,7 @@ fn certificates(certificates: &[v1::Certificate], now_ms: u64, paint: Paint) -> 
     table.render(|h| paint.dim(h), |column, cell| if column == 1 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// When the node's state began. Nodes of earlier releases do not send this: then it is the time at which the node joined.
+/// When the node's state began. Nodes of earlier releases do not send this time, so the time at which the node joined is used instead.
 fn since(node: &v1::Node) -> u64 {
     if node.since_ms == 0 { node.joined_ms } else { node.since_ms }
 }

@@ -1,5 +1,5 @@
-//! How many requests the public services get, and how many of them fail. Nodes count them since they began, so this is the difference
-//! between two answers.
+//! How many requests the public services get, and how many of them fail. Each node reports its totals since its start, so the traffic is
+//! the difference between two answers.
 
 use proto::v1;
 use std::collections::BTreeMap;
@@ -8,11 +8,11 @@ use std::time::{Duration, Instant};
 /// What the nodes have counted at one time.
 pub struct Counts {
     at: Instant,
-    /// By the node's id and the service: requests, and those with errors.
+    /// Maps a node's id and a service to the number of requests and the number of errors.
     of: BTreeMap<(String, String), (u64, u64)>,
 }
 
-/// The requests of one service within a time.
+/// The requests of one service during an interval.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Traffic {
     requests: u64,
@@ -31,7 +31,7 @@ impl Counts {
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
         for ((at, service), (requests, errors)) in self.of.iter().filter(|((at, _), _)| node.is_none_or(|node| node == at)) {
-            // A node that did not answer before has not counted all its requests since then.
+            // Skip a count that is missing in `before`: it may include requests from before the interval.
             let Some(old) = before.of.get(&(at.clone(), service.clone())) else {
                 all.entry(service.clone()).or_default();
                 continue;

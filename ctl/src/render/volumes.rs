@@ -46,7 +46,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
 /// One copy of a volume.
 pub struct ListedCopy<'a> {
     pub at_ms: u64,
-    /// The id of its snapshot, or the beginning of the id.
+    /// The id of the copy's snapshot, or the beginning of that id.
     pub snapshot: &'a str,
     pub place: &'a v1::VolumeCopies,
 }
@@ -78,7 +78,7 @@ pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'
     if copies.node.is_empty() { "S3" } else { name_of(&copies.node, &status.nodes) }
 }
 
-/// How far the volume's move is.
+/// Describes the progress of the volume's move.
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     let step = match volume.move_step.as_str() {
         "early" => "copying while its services run",
@@ -90,7 +90,7 @@ pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
 
 /// Where the newest copy is.
 pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
-    // A copy beside the volume would be lost with it.
+    // Ignore copies on the volume's own node, because they would be lost together with the volume.
     volume.copies.iter().filter(|copies| copies.at_ms > 0 && copies.node != volume.node).max_by_key(|copies| copies.at_ms)
 }
 
@@ -100,7 +100,7 @@ fn problem(volume: &v1::Volume) -> Option<&str> {
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
-/// `data.3`: the name of a volume that was given up. There can be several of one name.
+/// `data.3`: the name of a volume that was given up. The number is needed because several such volumes can have the same name.
 pub fn numbered(volume: &v1::Volume) -> String {
     format!("{}.{}", volume.name, volume.number)
 }
@@ -147,7 +147,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node)
 }
 
-/// The data on a node whose place copies have taken. Only a person deletes it.
+/// The volumes on a node that were replaced by restored copies. Their data stays until a person deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
 }

@@ -80,8 +80,8 @@ impl Script {
     }
 }
 
-/// Returns memory to the system while a hook waits, which may take minutes: code pages that ran only once, and the stack that deep
-/// calls needed. Never ends.
+/// Returns memory to the system while a hook waits, because a hook may wait for minutes. Releases code pages that ran only once, and the
+/// stack that deep calls needed. This function never returns.
 async fn give_memory_back<T>() -> T {
     loop {
         async_io::Timer::after(syscall::CODE_KEPT).await;
@@ -101,7 +101,8 @@ fn broke(error: &ScriptError) -> Failure {
     }
 }
 
-/// A step failed, and the script did not catch the exception. The step's own failure says more than the exception's text.
+/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own failure, because it says more than the
+/// exception's text.
 fn in_script(failure: Failure, error: &ScriptError) -> Failure {
     match error {
         ScriptError::Failed { stack, .. } if !stack.trim().is_empty() => {

@@ -7,7 +7,7 @@ const HOME: &str = "\x1b[H\x1b[J";
 /// Ends all colours (ECMA-48: SGR).
 const PLAIN: &str = "\x1b[0m";
 
-/// A block of text that a small terminal shows in part.
+/// The index of a block of text that may be shortened to fit a small terminal.
 #[derive(Clone, Copy)]
 pub enum Expendable {
     /// The first lines of this block are the most important ones.
@@ -16,8 +16,8 @@ pub enum Expendable {
     Last(usize),
 }
 
-/// The blocks of text one below the other, at the top of the terminal. If they are too long for it, lines of a block are left out, first
-/// those of the last block in `expendable`. Each line is cut at the right edge.
+/// Places the blocks of text one below the other, at the top of the terminal. If they do not fit, the blocks in `expendable` are shortened,
+/// beginning with the last one. Each line is cut at the right edge.
 pub fn frame(blocks: Vec<String>, expendable: &[Expendable]) -> String {
     let window = raw::window().map(|(rows, columns)| (rows as usize, columns as usize));
     // Some terminals do not say how large they are.
@@ -35,7 +35,8 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
         let (Expendable::First(block) | Expendable::Last(block)) = *expendable;
         let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
-        // Leave out one line more, because a new line says how many are missing. The empty line and the heading above the entries stay.
+        // Leave out one extra line, to make room for the line that says how many are missing. The empty line and the heading above the
+        // entries stay.
         let kept = block.len().saturating_sub(over + 1).max(2);
         if kept + 1 < block.len() {
             let missing = block.len() - kept;

@@ -13,7 +13,7 @@ pub struct LocalTime {
 impl LocalTime {
     /// Understands `14:30`, `14:30:05`, `2026-12-22`, and a date and a time with a space or a `T` between them.
     pub fn parse(text: &str) -> Option<LocalTime> {
-        // In this order: the parser of times also accepts a date before the time, and ignores it.
+        // The order of these attempts matters: the parser for times also accepts a date before the time, and ignores the date.
         if let Ok(both) = PrimitiveDateTime::parse(&text.replacen(' ', "T", 1), &Iso8601::DATE_TIME) {
             return Some(LocalTime { date: Some(both.date()), time: both.time() });
         }

@@ -6,9 +6,9 @@ use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 /// Enough for every valid answer.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// Returns whether the person answers "yes" or "y". Asks nothing if `yes` is set (`--yes`), which means yes, or without a terminal, which
-/// means no. Another thread reads the answer, so the rest of `disco` continues meanwhile, for example the check of a running script's time
-/// limits.
+/// Returns whether the person answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
+/// terminal, returns false without asking. Another thread reads the answer, so that `disco` can do other work meanwhile, such as checking
+/// the time limits of a running script.
 ///
 /// # Errors
 /// The terminal cannot be read.
@@ -31,15 +31,15 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "yes" | "y"))
 }
 
-/// Asks for a line of text that the terminal does not show. Enter ends it, backspace deletes a letter, Ctrl-U all of them. Standard input
-/// must be a terminal.
+/// Asks for a line of text that the terminal does not show. Enter ends the line, backspace deletes one character, and Ctrl-U deletes the
+/// whole line. Standard input must be a terminal.
 ///
 /// # Errors
 /// The person has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.
 pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     let what = plain(what);
     let line = smol::unblock(move || {
-        // In raw mode, Ctrl-C does not end `disco` before the terminal shows input again.
+        // Use raw mode, so that Ctrl-C cannot end `disco` while the terminal's echo is still turned off.
         let _raw = Raw::begin()?;
         out.ask(format!("{what} (not shown): "));
         let line = read_line(io::stdin().lock().bytes());

@@ -8,7 +8,7 @@ pub struct Raw(Termios);
 
 impl Raw {
     /// # Errors
-    /// Standard input is no terminal.
+    /// Standard input is not a terminal.
     pub fn begin() -> io::Result<Raw> {
         let before = tcgetattr(stdin())?;
         let mut raw = before.clone();
@@ -30,7 +30,7 @@ pub fn size() -> Option<(u32, u32)> {
     window().filter(|_| stdin().is_terminal())
 }
 
-/// Rows and columns of the terminal that shows standard output; `None` if that is no terminal.
+/// Rows and columns of the terminal that shows standard output; `None` if standard output is not a terminal.
 pub fn window() -> Option<(u32, u32)> {
     let size = tcgetwinsize(stdout()).ok()?;
     Some((size.ws_row.into(), size.ws_col.into()))

@@ -1,8 +1,8 @@
 //! A small web server on the person's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
 //!
-//! Every web page that a person opens can send requests to this machine. The page cannot read the answers, unless its own name leads to
-//! this machine (DNS rebinding). Then the requests have that name as their host. So a server at a loopback address refuses requests for
-//! other hosts.
+//! Every web page that a person opens can send requests to this machine. The page cannot read the answers, unless its own domain name
+//! resolves to this machine (DNS rebinding). In that case, the requests have that domain name in their `Host` header. So a server at a
+//! loopback address refuses requests for other hosts.
 
 use crate::terminal::message::Failure;
 use async_io::Async;
@@ -16,11 +16,11 @@ use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
-/// Connections at the same time. Others wait until one of them ends.
+/// The maximum number of simultaneous connections. Further connections wait until one of them ends.
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take for the head of a request.
 const HEAD: Duration = Duration::from_secs(10);
-/// The wait after a connection that could not be accepted.
+/// How long to pause after accepting a connection has failed.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -136,7 +136,7 @@ pub mod tests {
         smol::block_on(executor.run(futures_lite::future::or(asked, serving)))
     }
 
-    /// Sends one request with these lines, and returns the whole answer.
+    /// Sends one request with this request line and host, and returns the whole answer.
     pub fn ask(port: u16, line: &str, host: &str) -> String {
         let mut stream = TcpStream::connect(("127.0.0.1", port)).expect("the server listens");
         stream.set_read_timeout(Some(Duration::from_secs(20))).expect("the time is valid");

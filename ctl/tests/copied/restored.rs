@@ -79,7 +79,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is no backup");
     let said = typed(&old, &["backup", file], PASSPHRASE);
     assert!(said.contains("no copy in a bucket: first\n") && !notes().contains("`disco backup FILE`"), "{said}");
-    refused(&old, &["backup", file], "another long passphrase", "has another passphrase or is of another cluster");
+    refused(&old, &["backup", file], "another long passphrase", "belongs to a different cluster");
     let id = opened_by_age(&path).state.cluster;
     assert!(said.contains(&format!("s3://copies/lab/{id}/cluster.age")), "{said}");
     wait_until(SOON, "the backup in the bucket", || storage.get(&format!("lab/{id}/cluster.age")).is_some(), || old.tell());

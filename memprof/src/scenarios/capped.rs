@@ -44,8 +44,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let node = status.leader_node().expect("just seen").clone();
     let pid = cluster.process_of(&node)?;
     group.cap()?;
-    // Ignore an error here. If the project folder is in memory (tmpfs), its files take half of the limit, and the node ends the script at
-    // once.
+    // Ignore an error here. If the project folder is in memory (tmpfs), its files take half of the memory limit, and the node ends the
+    // script at once.
     let _ = cluster.apply(GREEDY_JS);
 
     let [ca, certificate, key] = cluster.admin_files()?;

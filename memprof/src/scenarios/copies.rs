@@ -1,4 +1,4 @@
-//! Nodes that copy a volume, read the copy back and restore it, and what is left of this afterwards.
+//! Measures the nodes' memory while they copy a volume, read the copy back and restore it, and again afterwards.
 //!
 //! The volume is on the leader's node. That is the worst case, because all data passes through the leader too.
 
@@ -25,7 +25,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;
     let (copied, seen) = watch::during(&cluster.dir(), || {
-        // The first copy is read back, and the second one loads the index of the first.
+        // Make two copies: the node reads the first copy back, and loads the first copy's index when it makes the second.
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "restore", "data", "--as", "restored"])

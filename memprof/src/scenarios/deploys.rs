@@ -15,9 +15,9 @@ const COPIES: usize = 3;
 /// Number of deploys in CI. It is enough to see leaks of kilobytes.
 const DEPLOYS_IN_CI: usize = 100;
 /// After this many deploys, all lists of limited length in the state (events, answers, the log) are full. Shorter runs begin to measure
-/// after a third of their deploys. The lists still grow then, but only by a little compared with the limit for growth.
+/// after a third of their deploys. In such runs the lists are still growing, but by much less than the allowed growth.
 const FULL_AFTER: usize = 260;
-/// The Raft log grows until the node cuts it. So each measurement is the lower of two values that are this many deploys apart.
+/// The Raft log grows until the node cuts it. So each measurement takes two values, this many deploys apart, and uses the lower one.
 const DEPLOYS_BETWEEN: usize = 30;
 /// Maximum number of files: those that a node keeps for ended tasks (limits.rs, TASK_LOGS_KEPT), and a few of its own.
 const FILES_MAX: usize = 16 * 3 + 32;
@@ -34,7 +34,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
             cluster.apply(&declared(cycle))?;
         }
         deployed = cycles;
-        // Wait before the next request, because the memory that a request needs is not growth.
+        // Wait until the nodes have released the memory of the requests, so that it does not count as growth.
         thread::sleep(GIVEN_BACK_AFTER);
         nodes.iter().map(|(_, pid)| lowest(*pid)).collect()
     };

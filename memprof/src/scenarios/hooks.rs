@@ -6,10 +6,11 @@ use std::{path::Path, time::Instant};
 
 pub(super) const PHASE: &str = "repeated-hooks";
 
-/// How many functions one changed key calls.
+/// How many functions are called when the key changes once.
 const AT_ONCE: usize = 50;
-/// After this many calls, caches and free lists are full. Each `disco kv set` is a separate client, and there have been 260 clients after
-/// these calls. Before kind 6, the state remembered fewer clients (limits.rs, CLIENTS_MAX_BEFORE). Since then it remembers up to 2048.
+/// After this many calls, caches and free lists are full. These calls take 260 runs of `disco kv set`, and each run is a separate client.
+/// Before log commands of kind 6, the state remembered fewer than 260 clients (limits.rs, CLIENTS_MAX_BEFORE). Since kind 6, it remembers
+/// up to 2048.
 const WARM_CALLS: usize = 13_000;
 const CALLS_IN_CI: usize = 2_000;
 

@@ -11,14 +11,14 @@ use std::{
 
 pub(super) const PHASE: &str = "joins-and-leaves";
 
-/// With the first three nodes, these are the ten launches that a cluster may make within an hour by default.
+/// By default, a cluster may launch ten nodes within an hour. The first three nodes leave room for seven joins.
 const JOINS_IN_CI: usize = 7;
 /// Launches that are not joins of this scenario: the first three nodes, and some replacements.
 const LAUNCHES_RESERVE: usize = 7;
-/// A cluster may be allowed at most a thousand launches within an hour.
+/// The limit on launches can be raised to at most a thousand per hour.
 const JOINS_MAX: usize = 1000 - LAUNCHES_RESERVE;
-/// A node returns unused memory to the kernel 10 s after its last request, and otherwise once a minute. So this time is a minute, 10 s, and
-/// some reserve.
+/// A node returns unused memory to the kernel 10 s after its last request, and otherwise once a minute. So this time is the sum of both,
+/// plus a margin.
 const SETTLE: Duration = Duration::from_secs(75);
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {

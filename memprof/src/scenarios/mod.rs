@@ -145,8 +145,8 @@ fn repeated(variable: &str, in_ci: usize) -> usize {
     std::env::var(variable).ok().and_then(|count| count.parse().ok()).unwrap_or(in_ci)
 }
 
-/// The anonymous memory that a node keeps: the smallest sample of one second, so that memory of work in progress does not count. Samples
-/// without one of the node's processes do not count either: they are smaller only because a script executor is being replaced. The
+/// The anonymous memory that a node keeps: the smallest sample of one second, so that memory of work in progress does not count. Samples in
+/// which one of the node's processes is missing do not count either: they are smaller only because a script executor is being replaced. The
 /// footprint is not suitable here: it includes mapped code, which depends on what ran in the last second and cannot grow without end.
 fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     let sampler = Sampler::start(pid);
@@ -176,11 +176,11 @@ fn with_rest(samples: &[Sample]) -> Measured {
     Measured { footprint_median: rested.footprint_median, anonymous_median: rested.anonymous_median, ..Measured::of(samples) }
 }
 
-/// Long enough to outnumber the samples of a start or an election.
+/// How long a node is measured at rest. This is long enough that the samples at rest outnumber those taken during a start or an election.
 const REST: Duration = Duration::from_secs(5);
 
-/// Waits until no node runs a script, and some seconds more. If work is measured from rest to rest, its median does not depend on
-/// how many samples were taken during the work.
+/// Waits until no node runs a script, and some seconds more. If a measurement begins and ends with the nodes at rest, its median does not
+/// depend on how many samples were taken during the work.
 fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).

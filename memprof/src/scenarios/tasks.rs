@@ -1,5 +1,5 @@
-//! Sixty small programs on three nodes, twenty on each: Disco must start no process of its own for each of them, and need little memory.
-//! Then the same in containers, and containers with many open links.
+//! Sixty small programs on three nodes, twenty on each: Disco must start no process of its own for each of them, and need little memory. A
+//! second scenario runs the same number of tasks in containers, and then containers with many open links.
 
 use super::{Outcome, ScenarioError, each_node};
 use crate::cluster::Cluster;
@@ -58,7 +58,7 @@ pub(super) fn run_containers(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioErr
     cluster.add_file(Path::new(&image), "image.tar")?;
     let mut outcomes = measure(&cluster, CONTAINERS_JS, CONTAINERS)?;
     outcomes.extend(measure_links(&cluster, LINKED_JS, LINKED)?);
-    // The same while the service is also public, so that each node has the process that serves visitors.
+    // Measure again with the service made public, so that each node has the process that serves visitors.
     let public = LINKED_JS.replace("replicas: \"every-node\"", "replicas: \"every-node\", ports: [9000], public: \"example.org\"");
     outcomes.extend(measure_links(&cluster, &public, PUBLIC)?);
     Ok(outcomes)

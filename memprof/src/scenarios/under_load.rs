@@ -1,4 +1,5 @@
-//! The leader with 32 mTLS connections and 1,000 requests a second, one in ten a write, and the memory that it gives back afterwards.
+//! Measures the leader under a load of 32 mTLS connections and 1,000 requests a second, of which one in ten is a write. Then measures
+//! whether the leader releases the memory.
 
 use super::{GIVEN_BACK_AFTER, Outcome, Resting, ScenarioError, repeated, resting};
 use crate::{

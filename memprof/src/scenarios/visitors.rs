@@ -50,7 +50,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(vec![Outcome { phase: PHASE, who: leader.instance.clone().unwrap_or_default(), measured, note: "leads".into() }])
 }
 
-/// Where this node takes visitors.
+/// The address at which this node accepts HTTP connections from visitors.
 fn port_of(cluster: &Cluster, node: &str) -> Option<String> {
     let status: serde_json::Value = serde_json::from_slice(&cluster.disco(&["status", "--json"]).ok()?.stdout).ok()?;
     let nodes = status["public"]["nodes"].as_array()?;

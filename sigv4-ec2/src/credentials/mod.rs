@@ -31,7 +31,7 @@ impl Credentials {
         Credentials { expires: Some(expires), ..self }
     }
 
-    /// The id of the access key. It is no secret: AWS prints it in its own logs.
+    /// The id of the access key. It is not secret: AWS prints it in its own logs.
     pub fn key(&self) -> &str {
         &self.key
     }

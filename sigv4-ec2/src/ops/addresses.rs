@@ -45,14 +45,14 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("associationId"))
     }
 
-    /// Takes an address from its machine. It is no error if the association does not exist any more.
+    /// Takes an address from its machine. It is not an error if the association does not exist any more.
     pub fn disassociate_address(&self, association: &str) -> Result<(), Error> {
         let mut form = self.form("DisassociateAddress");
         form.put("AssociationId", association);
         self.tell(&form, Idempotency::Idempotent).or_else(unless_gone)
     }
 
-    /// Releases an address. It is no error if the address does not exist any more.
+    /// Releases an address. It is not an error if the address does not exist any more.
     ///
     /// # Errors
     /// [`crate::ErrorCode::AddressInUse`] while a machine has the address.

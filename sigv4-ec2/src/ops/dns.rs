@@ -6,7 +6,8 @@ use std::fmt::Write as _;
 
 const VERSION: &str = "2013-04-01";
 const NAMESPACE: &str = "https://route53.amazonaws.com/doc/2013-04-01/";
-/// A name has far fewer record sets: one for each type, unless a policy spreads requests over several.
+/// The most record sets that one request lists. A name has far fewer: one for each type, unless a routing policy spreads requests over
+/// several sets.
 const RECORD_SETS_MAX: u32 = 100;
 
 /// All values of one name and type.
@@ -16,9 +17,9 @@ pub struct RecordSet {
     pub name: String,
     /// `A`, `AAAA`, `TXT` …
     pub kind: String,
-    /// How long others may keep it, in seconds.
+    /// How long resolvers may cache the set, in seconds.
     pub ttl: u32,
-    /// As a zone file has them: the text of a `TXT` record is in quotes. Empty for an alias of another AWS resource.
+    /// The values, written as in a zone file: the text of a `TXT` record is in quotes. Empty for an alias of another AWS resource.
     pub values: Vec<String>,
 }
 
@@ -29,7 +30,7 @@ pub enum RecordChange {
     Create(RecordSet),
     /// Creates the set, or replaces the one that is there.
     Upsert(RecordSet),
-    /// Refused unless the set is exactly like this.
+    /// Refused unless the existing set matches the given set exactly.
     Delete(RecordSet),
 }
 
@@ -64,7 +65,7 @@ impl Client {
                 })
             })
         })?;
-        // The list begins with this name and goes on with others.
+        // Route 53 begins the list at this name, but continues with the sets of other names.
         sets.retain(|set| set.name == name);
         Ok(sets)
     }
@@ -72,7 +73,7 @@ impl Client {
     /// Makes all of these changes or none. Returns the id of the change, for [`Client::is_change_known`].
     ///
     /// # Errors
-    /// A set is not as a change expects it, or see [`Error`].
+    /// An existing set does not match what a change expects. For other errors, see [`Error`].
     pub fn change_record_sets(&self, zone: &str, changes: &[RecordChange]) -> Result<String, Error> {
         let mut body = format!("<ChangeResourceRecordSetsRequest xmlns=\"{NAMESPACE}\"><ChangeBatch><Changes>");
         changes.iter().for_each(|change| change.write(&mut body));
@@ -129,7 +130,7 @@ fn escaped(text: &str) -> String {
     text.replace('&', "&amp;").replace('<', "&lt;").replace('>', "&gt;")
 }
 
-/// For a part of an address.
+/// Percent-encodes the text for use in a URL.
 fn encoded(text: &str) -> String {
     let mut encoded = String::new();
     crate::form::encode(text, &mut encoded);
@@ -141,7 +142,7 @@ fn plain(name: &str) -> String {
     name.trim_end_matches('.').replace("\\052", "*").to_ascii_lowercase()
 }
 
-/// `Z1` of `/hostedzone/Z1`.
+/// The last part of an id, for example `Z1` for `/hostedzone/Z1`.
 fn last_part(id: &str) -> String {
     id.rsplit('/').next().unwrap_or(id).to_owned()
 }

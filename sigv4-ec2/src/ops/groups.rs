@@ -106,7 +106,7 @@ impl Client {
         Ok(found)
     }
 
-    /// Adds rules. It is no error if a rule exists already.
+    /// Adds rules. It is not an error if a rule exists already.
     pub fn authorize_ingress(&self, group: &str, rules: &[Rule]) -> Result<(), Error> {
         // One request for each rule: EC2 refuses all rules of a request if one of them exists already.
         let deadline = self.deadline();
@@ -116,7 +116,7 @@ impl Client {
         })
     }
 
-    /// Removes rules. It is no error if a rule does not exist.
+    /// Removes rules. It is not an error if a rule does not exist.
     pub fn revoke_ingress(&self, group: &str, rules: &[Rule]) -> Result<(), Error> {
         let deadline = self.deadline();
         rules.iter().try_for_each(|rule| match self.ingress("RevokeSecurityGroupIngress", group, rule, deadline) {
@@ -135,7 +135,7 @@ impl Client {
     /// Deletes a group.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::DependencyViolation`] while a machine has the group, also while that machine is being terminated.
+    /// [`crate::ErrorCode::DependencyViolation`] while a machine has the group, even if that machine is being terminated.
     pub fn delete_security_group(&self, group: &str) -> Result<(), Error> {
         let mut form = self.form("DeleteSecurityGroup");
         form.put("GroupId", group);

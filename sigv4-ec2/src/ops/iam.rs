@@ -70,7 +70,7 @@ impl Client {
         self.ask_iam(&form, Idempotency::Idempotent, |result| Ok(result.texts("PolicyNames")))
     }
 
-    /// Removes a policy. It is no error if it does not exist.
+    /// Removes a policy. It is not an error if it does not exist.
     pub fn delete_role_policy(&self, role: &str, policy: &str) -> Result<(), Error> {
         let mut form = self.iam_form("DeleteRolePolicy")?;
         form.put("RoleName", role);
@@ -78,7 +78,7 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))).map(|_| ())
     }
 
-    /// Deletes a role. It is no error if it does not exist.
+    /// Deletes a role. It is not an error if it does not exist.
     ///
     /// # Errors
     /// [`crate::ErrorCode::DeleteConflict`] while the role has policies or is in a profile.
@@ -114,7 +114,7 @@ impl Client {
         self.profile_role("AddRoleToInstanceProfile", profile, role)
     }
 
-    /// Removes a role from a profile. It is no error if the profile does not have the role.
+    /// Removes a role from a profile. It is not an error if the profile does not have the role.
     pub fn remove_role_from_instance_profile(&self, profile: &str, role: &str) -> Result<(), Error> {
         found(self.profile_role("RemoveRoleFromInstanceProfile", profile, role)).map(|_| ())
     }
@@ -126,7 +126,7 @@ impl Client {
         self.ask_iam(&form, Idempotency::Idempotent, |_| Ok(()))
     }
 
-    /// Deletes a profile. It is no error if it does not exist.
+    /// Deletes a profile. It is not an error if it does not exist.
     ///
     /// # Errors
     /// [`crate::ErrorCode::DeleteConflict`] while the profile has a role.

@@ -52,7 +52,7 @@ impl Architecture {
         }
     }
 
-    /// EC2's name for the architecture, also in filters.
+    /// EC2's name for the architecture. Filters use the same name.
     pub fn as_str(&self) -> &str {
         match self {
             Architecture::Arm64 => "arm64",
@@ -88,7 +88,8 @@ impl Client {
         Ok(found)
     }
 
-    /// The newest available image of an owner whose name matches `name` (with `*` and `?`); `None` if there is none.
+    /// The newest available image that belongs to `owner` and has a name that matches the pattern `name` (with `*` and `?`); `None` if
+    /// there is none.
     pub fn newest_image(&self, owner: &str, name: &str, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let filters = [
             Filter::new("name", [name]),
@@ -103,7 +104,7 @@ impl Client {
         Ok(found.into_iter().max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the newest long-term release of Ubuntu that this region has, from Canonical's account of this partition.
+    /// The newest image of the newest long-term release of Ubuntu that this region has, published by Canonical's account in this partition.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,

@@ -24,7 +24,7 @@ pub struct Instance {
     pub architecture: Option<String>,
     /// Its address inside the network. A stopped machine keeps it.
     pub private_address: Option<Ipv4Addr>,
-    /// Its public address. A machine that stops loses it, unless it is an elastic address.
+    /// Its public address. A machine loses this address when it stops, unless the address is elastic.
     pub public_address: Option<Ipv4Addr>,
     /// `subnet-…`
     pub subnet: Option<String>,
@@ -87,7 +87,7 @@ impl InstanceState {
         }
     }
 
-    /// EC2's name for the state, also in filters.
+    /// EC2's name for the state. Filters use the same name.
     pub fn as_str(&self) -> &str {
         match self {
             InstanceState::Pending => "pending",

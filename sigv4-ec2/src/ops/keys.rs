@@ -10,7 +10,7 @@ pub struct KeyPair {
     pub id: String,
     /// Its name, which a launch refers to.
     pub name: String,
-    /// [`PublicKey::has_fingerprint`] compares it with a key.
+    /// The key's fingerprint. Use [`PublicKey::has_fingerprint`] to compare it with a key.
     pub fingerprint: String,
     /// Its tags.
     pub tags: Tags,
@@ -38,7 +38,7 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.each("keySet", read))
     }
 
-    /// Deletes a public key from EC2. It is no error if it does not exist. Machines that have the key keep it.
+    /// Deletes a public key from EC2. It is not an error if the key does not exist. Machines that have the key keep it.
     pub fn delete_key_pair(&self, name: &str) -> Result<(), Error> {
         let mut form = self.form("DeleteKeyPair");
         form.put("KeyName", name);

@@ -31,7 +31,7 @@ pub struct InstanceStatus {
     pub state: Option<InstanceState>,
     /// The health of the system inside: `ok`, `impaired`, `initializing`, `insufficient-data`.
     pub instance: String,
-    /// The health of the host, in the same words.
+    /// The health of the host, with the same possible values as `instance`.
     pub system: String,
     /// Events that Amazon has scheduled: `instance-retirement`, `system-reboot` …
     pub events: Vec<String>,
@@ -51,7 +51,7 @@ pub struct SpotPrice {
 }
 
 impl Client {
-    /// Machine types by name. Names are required, because the whole list has megabytes.
+    /// Machine types by name. Names are required, because the full list is megabytes long.
     ///
     /// # Errors
     /// [`crate::ErrorCode::InstanceTypeInvalid`] if a type is not offered in this region.
@@ -67,7 +67,7 @@ impl Client {
         Ok(found)
     }
 
-    /// The health of these instances, even if they do not run. If `ids` is empty, of all instances.
+    /// The health of these instances, even if they do not run. If `ids` is empty, returns the health of all instances.
     pub fn describe_instance_status(&self, ids: &[String]) -> Result<Vec<InstanceStatus>, Error> {
         let mut form = self.form("DescribeInstanceStatus");
         form.list("InstanceId", ids);

@@ -58,8 +58,8 @@ impl ClusterClock {
         own.min(self.reading(mono).saturating_sub(stamp_ms))
     }
 
-    /// The cluster's time to use for counting events of the last `span_ms`. Even if the clock jumps, a stamp counts until this process has
-    /// known it for `span_ms`.
+    /// The cluster's time, for counting the events within the last `span_ms`. Even if the clock jumps, a stamp counts until this process
+    /// has known it for `span_ms`.
     pub fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
         let before = self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.stamp_ms);
         self.reading(mono).min(before + span_ms)

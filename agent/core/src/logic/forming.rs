@@ -15,12 +15,12 @@ pub struct Forming {
     found: bool,
 }
 
-/// What the node learned when it asked every seed and none of them admitted it.
+/// What the node learned from a search in which it asked every seed and no seed admitted it.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
     /// Nodes that are in no cluster either.
     pub unformed: Vec<NodeId>,
-    /// A cluster of the CA that this node trusts answered, but admits no node now.
+    /// A cluster answered and uses the CA that this node trusts, but admits no node now.
     pub formed: bool,
 }
 
@@ -46,7 +46,7 @@ impl Forming {
         if !self.yields {
             return Next::Originate;
         }
-        // The node with the lowest id will create the cluster. If that node disappears instead, the next window shows it.
+        // The node with the lowest id will create the cluster. If that node disappears instead, this node notices it in the next window.
         self.yields = false;
         self.deadline = now + self.window_ms;
         Next::LookAgain

@@ -1,7 +1,7 @@
 //! Decides from the results of its health checks whether a task is healthy.
 //!
-//! The runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So no task ends for this reason
-//! while the daemon does not run, because nothing could start the task again.
+//! The runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
+//! running while the daemon is down, when nothing could start it again.
 
 use super::state::bounded;
 use crate::model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};

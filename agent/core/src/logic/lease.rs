@@ -4,11 +4,13 @@ use crate::model::{lease::Lease, service::ServiceSpec, task::TaskCall};
 
 #[derive(Default)]
 pub(super) struct HeldLease {
-    /// When this node asked for its newest lease. `None`: this process has none, but the runtime may still have that of an earlier one.
+    /// When this node asked for its newest lease. `None`: this process has no lease, but the runtime may still hold the lease of an earlier
+    /// process.
     since: Option<u64>,
     /// The value that the runtime got last.
     told: Option<u64>,
-    /// The runtime has refused or ended a task. Its clock also counts the time in which the machine sleeps, so it may be right.
+    /// The runtime has refused or ended a task. The lease may really have expired, because the runtime's clock also counts the time in
+    /// which the machine sleeps.
     is_doubted: bool,
 }
 
@@ -35,7 +37,8 @@ impl HeldLease {
         self.since.filter(|_| !self.is_doubted).map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
-    /// The call that the runtime needs, if it needs one. A worker gets a lease each second, and the runtime writes each one to the disk.
+    /// The call that the runtime needs, if it needs one. Not every lease is passed on, because a worker gets one each second and the
+    /// runtime writes each lease to the disk.
     pub fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
         let is_news = |since: &u64| !self.is_doubted && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since);
         let since_ms = self.since.filter(is_news)?;

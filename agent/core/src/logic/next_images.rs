@@ -1,6 +1,7 @@
 //! Fetches the image of a service's next version while the present task still runs.
 //!
-//! A task with a volume must end before its successor starts. Without this, the service would be down as long as the download takes.
+//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down as long as the download
+//! takes.
 
 use super::state::bounded;
 use crate::model::{
@@ -10,7 +11,7 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// The images that the leader wants on this node, by the tasks that run now.
+/// The images that the leader wants on this node, keyed by the running task that each image will replace.
 #[derive(Default)]
 pub struct NextImages(BTreeMap<TaskNumber, Fetch>);
 

@@ -53,7 +53,8 @@ impl Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
-    /// Whether it is time to look for news. This is rare, because the list of problems needs a run of the whole plan, which is expensive.
+    /// Whether it is time to look for news. The leader looks rarely, because the list of problems needs a run of the whole plan, which is
+    /// expensive.
     pub fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
     }
@@ -65,7 +66,8 @@ impl Notices {
     /// Takes the problems as they are now.
     pub fn look(&mut self, problems: Vec<Problem>, posted: Option<&Posted>, now: u64) {
         if self.looked_at.replace(now).is_none() {
-            // This leader has just begun to look. A problem that an earlier leader posted may need some time until this one notices it.
+            // This leader has just begun to look. It may need some time to notice the problems that an earlier leader posted, so it assumes
+            // that they still exist.
             let known = posted.into_iter().flatten();
             self.problems.extend(known.map(|(about, text)| (about.clone(), Seen { text: text.clone(), since: now, last: now })));
         }
@@ -99,7 +101,7 @@ impl Notices {
         let more = begun.split_off(room).len();
         let is_first = posted.is_none();
         if begun.is_empty() && ended.is_empty() && !is_first {
-            // The problem of the failed post has ended, so no further attempt would end the failure.
+            // Nothing is left to post, so no later attempt would clear the error of a failed post. Clear it here.
             self.failure = None;
             return None;
         }

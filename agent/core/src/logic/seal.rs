@@ -1,16 +1,16 @@
 //! Encrypts secrets: for the replicated state with a key that only managers have, and for a node's disk with the node's own key.
 //!
 //! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the name, so a value that was moved to another name cannot be
-//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). So equal nonces mean equal plain texts, and this
-//! needs neither random numbers nor a counter, which a restored backup would set back. The same value always gives the same bytes: the
-//! state can tell that a secret was set again and did not change.
+//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). So equal nonces mean equal plain texts. This
+//! scheme needs no random numbers, and no counter (a restored backup would set a counter back). The same value always gives the same bytes:
+//! the state can tell that a secret was set again and did not change.
 
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
     hmac::{self, HMAC_SHA256},
 };
 
-/// Another key for this purpose. It says nothing about the given key, nor about keys for other purposes.
+/// Derives a key for this purpose. The result reveals nothing about `key`, or about keys for other purposes.
 pub fn derived_key(key: &[u8], purpose: &str) -> [u8; 32] {
     let derived = hmac::sign(&hmac::Key::new(HMAC_SHA256, key), purpose.as_bytes());
     *derived.as_ref().first_chunk().expect("a SHA-256 has 32 bytes")

@@ -1,8 +1,8 @@
 //! Decides which work a node gives up when memory runs out, so that the kernel does not kill the whole process.
 //!
 //! Under a memory limit (a control group's memory.max), the kernel kills a process that needs more memory. To avoid this, the node first
-//! gives up the script executor and new connections, then requests. It keeps its place in the Raft group for longest. Each level ends at a
-//! lower memory use than that at which it begins, so that a node near the limit does not switch back and forth.
+//! gives up the script executor and new connections, then requests. It gives up its place in the Raft group last. The threshold for leaving
+//! a level is lower than the threshold for entering it, so that a node near the limit does not switch back and forth.
 
 /// How scarce memory is, and so how much work a node accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +19,7 @@ pub enum MemoryPressure {
 const HIGH: (u128, u128) = (70, 60);
 const CRITICAL: (u128, u128) = (85, 75);
 
-/// The level that follows `before` when `used` bytes, which the kernel cannot reclaim, of `cap` are in use.
+/// The next level after `before`. `used` is the number of bytes in use that the kernel cannot reclaim, and `cap` is the memory limit.
 pub fn next_pressure(before: MemoryPressure, used: u64, cap: u64) -> MemoryPressure {
     let percent = u128::from(used) * 100 / u128::from(cap.max(1));
     let holds = |pressure, (begins, ends): (u128, u128)| percent >= if before >= pressure { ends } else { begins };

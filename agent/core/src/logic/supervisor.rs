@@ -6,7 +6,8 @@
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
 //!
-//! A task that needs a lease (`model::lease`) runs only while the node has one. Its restart policy does not apply to such a stop.
+//! A task that needs a lease (`model::lease`) runs only while the node has one. If the task stops because the lease has expired, its
+//! restart policy does not apply.
 
 use super::{
     lease::HeldLease,
@@ -82,7 +83,7 @@ impl TaskSupervisor {
         self.trusted = trusted;
     }
 
-    /// The leader has granted the lease for which this node asked at `since`.
+    /// The leader has granted the lease that this node requested at the time `since`.
     pub fn renew_lease(&mut self, since: u64) {
         self.lease.renew(since);
     }
@@ -175,7 +176,7 @@ impl TaskSupervisor {
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
             TaskEvent::Fetching(percent) => {
                 if let Phase::Fetching { percent: known } = &mut entry.phase {
-                    // Each change becomes a log entry of the cluster, so only full tenths count.
+                    // Each change becomes a log entry of the cluster, so round down to steps of 10 percent.
                     *known = percent / 10 * 10;
                 }
             }
@@ -234,7 +235,7 @@ impl TaskSupervisor {
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
         }
-        // This call comes first, because the runtime starts no task without it.
+        // The call with the lease comes first, because the runtime starts no task without it.
         if let Some(call) = self.shortest_lease(Entry::runs).and_then(|shortest| self.lease.tell(shortest)) {
             calls.insert(0, call);
         }
@@ -391,7 +392,7 @@ impl TaskSupervisor {
     pub fn deadline(&self) -> Option<u64> {
         let may_start = self.found && self.trusted && !self.has_moved_tasks();
         let due = |entry: &Entry| match entry.phase {
-            // Its image is there, so it waits only for the lease.
+            // The task has its image, so it waits only for the lease.
             Phase::Waiting { has_image: true, .. } if Lease::of(entry.spec()).is_some() => None,
             Phase::Waiting { until, .. } if may_start => Some(until),
             Phase::Up { .. } if entry.drained_at.is_some() => entry.drained_at,

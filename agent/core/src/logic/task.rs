@@ -32,7 +32,7 @@ pub(super) struct Entry {
     pub health: TaskHealth,
     /// The runtime needs the task's secrets to check it.
     pub lacks_secrets: bool,
-    /// When a task that drains is stopped.
+    /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
 }
 
@@ -46,7 +46,8 @@ pub(super) enum Phase {
     Starting,
     /// `ready`: the task counts as running.
     Up { since: u64, ready: bool },
-    /// `Stop` was called, and the end is not reported yet. `failed`: because the task is unhealthy.
+    /// `Stop` was called, and the end is not reported yet. `failed`: the stop counts as a failure, for example because the task is
+    /// unhealthy.
     Stopping { failed: bool },
     /// No process runs while too few nodes are alive.
     Held,
@@ -102,8 +103,8 @@ impl Entry {
         TaskSeen { number, state, exit, error, ports, restarts, pid, fetched, ready_for: None, listening, unhealthy }
     }
 
-    /// Stops the task. If its processes are paused, they continue first, because they would not react to the signal. `failure`: why the
-    /// task has failed, if it has.
+    /// Stops the task. If its processes are paused, resumes them first, because paused processes would not react to the signal. `failure`:
+    /// why the task has failed, if it has.
     pub fn stop(&mut self, number: TaskNumber, failure: Option<String>, calls: &mut Vec<TaskCall>) {
         self.pause(number, false, calls);
         self.phase = Phase::Stopping { failed: failure.is_some() };
@@ -118,8 +119,8 @@ impl Entry {
         }
     }
 
-    /// When the task counts as running, unless the runtime reports it as ready before. `None`: it does already, a health check decides, or
-    /// no process runs.
+    /// When the task counts as running, unless the runtime reports it as ready before. `None`: it already counts as running, a health check
+    /// decides, or no process runs.
     pub fn ready_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready: false } if !self.health.is_checked() => Some(since + self.spec().grace_ms),
@@ -154,7 +155,7 @@ impl Entry {
         }
     }
 
-    /// The task does not run because its lease is over. That is no failure of the task, so it starts again like a held one.
+    /// Handles a task that does not run because its lease has expired. The task has not failed, so it starts again like a held task.
     pub fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, Phase::Stopping { failed: false });
         self.handle_end(None, String::new(), false, now);

@@ -1,8 +1,8 @@
-//! Decides when a node sends its service manager the message that the node still works.
+//! Decides when a node tells its service manager that it is still alive.
 //!
-//! The service manager kills a process that is silent for too long. Each message wakes up the service manager, and also the node if nothing
-//! else wakes it. So once a quarter of the time limit has passed, the node sends the message when something else wakes it. If nothing has
-//! woken it after half of the time limit, it wakes up only to send the message.
+//! The service manager kills a process that is silent for too long. Each message wakes up the service manager, and an idle node must also
+//! wake up to send it. So once a quarter of the time limit has passed, the node sends the message when something else wakes it. If nothing
+//! has woken it after half of the time limit, it wakes up only to send the message.
 
 /// When the last message was sent, and how soon the next one must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -36,7 +36,8 @@ impl Pulse {
 mod tests {
     use super::Pulse;
 
-    /// The number of messages in a minute, and of wake-ups only for them, if something else wakes the node every `busy_ms`.
+    /// Counts the messages in one minute, and the wake-ups that were needed only to send a message, if something else wakes the node every
+    /// `busy_ms`.
     fn minute(limit_ms: u64, busy_ms: u64) -> (u32, u32) {
         let mut pulse = Pulse::new(limit_ms, 0);
         let (mut sent, mut woken, mut busy_at) = (0, 0, busy_ms);

@@ -1,4 +1,4 @@
-//! What cluster.js says about a project's volumes and their copies. Without it, each volume is copied to another node every night.
+//! What cluster.js says about a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
     limits::{
@@ -15,13 +15,13 @@ use minicbor::{Decode, Encode};
 /// The name of the cluster's own backup in its folder of the bucket.
 pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
-/// Each repository in a bucket has the bucket's description, so its texts must be short.
+/// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
 const BUCKET_TEXT_BYTES_MAX: usize = 128;
 
 /// The options of `cluster.backups()` and `cluster.volume()`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Backups {
-    /// By the names of the volumes.
+    /// How each volume is copied, by the volume's name.
     #[n(0)]
     pub volumes: BTreeMap<String, Backup>,
     /// Where the copies go; `None`: to another node.
@@ -42,7 +42,7 @@ pub struct Backups {
 /// How one volume is copied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Backup {
-    /// `None`: only when a person asks.
+    /// The time between two copies. `None`: the volume is copied only when a person asks.
     #[n(0)]
     pub every_ms: Option<u64>,
     /// A command that runs in the volume's service before each copy; empty: none.
@@ -128,7 +128,7 @@ impl Backups {
 }
 
 impl Bucket {
-    /// The allowed texts need no encoding in an address.
+    /// Allows only characters that need no escaping in a URL.
     fn check(&self) -> Result<(), String> {
         let is_plain = |text: &str, signs: &str| {
             (1..=BUCKET_TEXT_BYTES_MAX).contains(&text.len()) && text.chars().all(|c| c.is_ascii_alphanumeric() || signs.contains(c))

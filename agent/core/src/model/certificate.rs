@@ -1,8 +1,8 @@
 //! Certificates for the public names of services. The cluster orders them from a certificate authority by ACME (RFC 8555) and renews them,
 //! unless a person has set one as a secret.
 //!
-//! Only the leader orders, and each step is a command in the log: so a new leader continues an order that another one began. The state
-//! contains private keys in encrypted form only (`logic/seal.rs`).
+//! Only the leader orders certificates. Each step is a command in the log, so a new leader can continue an order that an earlier leader
+//! began. The state contains private keys in encrypted form only (`logic/seal.rs`).
 
 use super::{
     dns::DnsAccess,
@@ -18,7 +18,7 @@ pub struct CertificateAuthority {
     /// The URL of its directory (RFC 8555, 7.1.1).
     #[n(0)]
     pub url: String,
-    /// The certificate, as PEM, that vouches for the authority's own server. `None`: the server has one that browsers trust.
+    /// The certificate, as PEM, that vouches for the authority's own server. `None`: the server has a certificate that browsers trust.
     #[n(1)]
     pub root: Option<String>,
 }
@@ -94,7 +94,7 @@ pub struct CertificateRecord {
     /// Why there is no certificate yet, or why it is not renewed.
     #[n(2)]
     pub problem: Option<CertificateProblem>,
-    /// The newest orders that an authority may have answered with a certificate. Oldest first.
+    /// The most recent orders for which an authority may have issued a certificate. Oldest first.
     #[n(3)]
     #[cbor(default)]
     pub finalized: Vec<Finalized>,
@@ -102,7 +102,7 @@ pub struct CertificateRecord {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct IssuedCertificate {
-    /// The URL of the authority, or for a certificate from a secret `State::source_of`.
+    /// The URL of the authority. For a certificate from a secret, the result of `State::source_of` instead.
     #[n(0)]
     pub authority: String,
     /// The certificate and those of its issuers, as PEM.
@@ -111,7 +111,7 @@ pub struct IssuedCertificate {
     /// The private key as PEM, encrypted.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub key: Vec<u8>,
-    /// From when to when it is valid, by the authority's clock.
+    /// The start and the end of its validity, by the authority's clock.
     #[n(3)]
     pub from_ms: u64,
     #[n(4)]
@@ -148,7 +148,7 @@ pub struct CertificateProblem {
     /// No new order begins before this time.
     #[n(2)]
     pub not_before_ms: u64,
-    /// The secret whose certificate cannot be used: `State::source_of`.
+    /// Set if the certificate in a secret cannot be used. Identifies the secret's value (see `State::source_of`).
     #[n(3)]
     pub source: Option<String>,
 }
@@ -166,10 +166,10 @@ pub struct Finalized {
 /// A step towards a certificate, in the log. Only the leader's plan makes these.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateChange {
-    /// The key by which authorities will know this cluster. Refused if there is one.
+    /// The key by which authorities will know this cluster. Refused if the cluster already has an account.
     #[n(0)]
     Account(#[n(0)] AcmeAccount),
-    /// An order has begun. Refused while another one for the name goes on, or must not begin yet.
+    /// An order has begun. Refused if the name has another order in progress, or if it is too early for a new order.
     #[n(1)]
     Ordered {
         #[n(0)]
@@ -184,8 +184,8 @@ pub enum CertificateChange {
         #[cbor(n(3), with = "minicbor::bytes")]
         key: Vec<u8>,
     },
-    /// From now on, the leader may ask for the certificate of this order, which the authority counts. Refused above
-    /// `CERTIFICATES_PER_NAME_MAX`.
+    /// Allows the leader to request the certificate of this order. The authority counts such requests, so this change is refused if it
+    /// would exceed `CERTIFICATES_PER_NAME_MAX`.
     #[n(2)]
     Finalize {
         #[n(0)]
@@ -228,7 +228,7 @@ pub enum CertificateChange {
     Brought {
         #[n(0)]
         name: String,
-        /// `State::source_of` the secret.
+        /// Identifies the secret's value (see `State::source_of`).
         #[n(1)]
         source: String,
         #[n(2)]
@@ -241,7 +241,7 @@ pub enum CertificateChange {
         #[n(5)]
         until_ms: u64,
     },
-    /// The certificate in a secret cannot be used. The name keeps the one that it has.
+    /// The certificate in a secret cannot be used. The name keeps its current certificate.
     #[n(7)]
     Unusable {
         #[n(0)]
@@ -250,7 +250,7 @@ pub enum CertificateChange {
         source: String,
         #[n(2)]
         why: String,
-        /// When to read it again; 0: only when the secret has changed.
+        /// When to read the secret again; 0: only when the secret has changed.
         #[n(3)]
         again_ms: u64,
     },
@@ -267,10 +267,10 @@ pub enum CertificateCall {
         authority: CertificateAuthority,
         account: SecretValue,
         thumbprint: String,
-        /// Order also if no connection to the name's addresses is possible. Some networks do not let their own machines reach their public
-        /// address, but the authority can.
+        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, machines cannot reach their
+        /// own public address, although the authority can.
         even_if_silent: bool,
-        /// See `Continue`. Then it does not matter where the name leads.
+        /// See `Continue`. If this is set, it does not matter where the name leads.
         dns: Option<DnsAccess>,
     },
     /// Do the next step of this order that is possible now.
@@ -281,8 +281,8 @@ pub enum CertificateCall {
         url: String,
         /// The private key of the certificate. `None`: the order must not be finalized yet.
         key: Option<SecretValue>,
-        /// Prove by a DNS record that the name is the cluster's (dns-01, RFC 8555, 8.4). Authorities want this for names with `*`. `None`:
-        /// by an answer at the name's address.
+        /// If set, prove with a DNS record that the name belongs to the cluster (dns-01, RFC 8555, 8.4). Authorities require this for names
+        /// with `*`. `None`: prove it by answering a request at the name's address.
         dns: Option<DnsAccess>,
     },
     /// Read the certificate for this name from the value of a secret. This needs no authority.
@@ -327,7 +327,7 @@ pub enum Certified {
         from_ms: u64,
         until_ms: u64,
     },
-    /// The secret has none.
+    /// The secret has no usable certificate for the name.
     Unusable {
         source: String,
         why: String,
@@ -346,7 +346,7 @@ pub struct CertificateView {
     pub state: CertificateState,
     /// When the present certificate expires.
     pub until_ms: Option<u64>,
-    /// Why there is none, or why it is not renewed.
+    /// Why there is no certificate, or why it is not renewed.
     pub problem: Option<String>,
 }
 
@@ -356,7 +356,7 @@ pub enum CertificateState {
     Expired,
     /// The first certificate is ordered.
     Ordered,
-    /// There is none, and no order goes on.
+    /// There is no certificate, and no order is in progress.
     Missing,
 }
 

@@ -29,7 +29,7 @@ use minicbor::{Decode, Encode};
 
 /// The newest kind of command this build understands.
 pub const KINDS_KNOWN: u32 = 7;
-/// The limit in clusters that were created before the limit was replicated.
+/// The newest kind allowed in clusters that were created before `State::kinds_allowed` existed.
 pub const KINDS_BEFORE_CEILING: u32 = 5;
 
 /// One log entry, as the leader proposed it.
@@ -89,7 +89,8 @@ pub enum Command {
     },
     #[n(6)]
     TokenRevoke(#[n(0)] String),
-    /// A person or the plan removes a node. From this entry on, the node is revoked. If it has an instance, that will be terminated.
+    /// A person or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
+    /// terminated.
     #[n(7)]
     NodeRemove(#[n(0)] NodeId),
     /// Desired state of an instance, by the provider's id.
@@ -364,7 +365,7 @@ pub enum Command {
         #[n(1)]
         is_set: bool,
     },
-    /// A node's configuration gives it another name or other labels (kind 7).
+    /// A node's configuration has changed the node's name or labels (kind 7).
     #[n(110)]
     NodeDescribe {
         #[n(0)]
@@ -377,7 +378,8 @@ pub enum Command {
     /// The leader has posted a notice: these are now the problems that were posted and have not ended (kind 7).
     #[n(111)]
     Noticed(#[n(0)] Posted),
-    /// Makes a service with one task, which has the environment of this service. `disco run` then runs a program in it (kind 7).
+    /// Creates a service with one task that has the environment of the named service. `disco run` then runs a program in that task (kind
+    /// 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
     // ---- several projects on one cluster (kind 6)

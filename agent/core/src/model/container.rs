@@ -15,8 +15,8 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The names of images with files from beside cluster.js end with this. Without it, the folder `./web` could have the same name as the
-/// image that `build: "./web"` makes.
+/// The suffix in the name of an image that carries files from beside cluster.js. Without it, the folder `./web` could have the same name as
+/// the image that `build: "./web"` makes.
 pub(super) const FILES_SUFFIX: &str = ":files";
 
 /// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
@@ -74,7 +74,8 @@ pub struct ContainerSpec {
     /// secrets.
     #[n(17)]
     pub files: BTreeMap<String, Content>,
-    /// The shortest `on_loss.restore` of its volumes; see [`super::lease`]. It is part of the spec, so the state knows it for each task.
+    /// The length of the task's lease, which is the shortest `on_loss.restore` of the container's volumes; see [`super::lease`]. It is part
+    /// of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
 }
@@ -294,13 +295,13 @@ impl LocalFiles {
     }
 }
 
-/// The name in the cluster of the image with this file or folder.
+/// The name that the cluster uses for the image that contains this file or folder.
 pub fn image_name(path: &str) -> String {
     format!("{path}{FILES_SUFFIX}")
 }
 
 impl MountSource {
-    /// The name of the volume; `None` if the source is no volume.
+    /// The name of the volume; `None` if the source is not a volume.
     pub fn volume(&self) -> Option<&str> {
         match self {
             MountSource::Volume(name) => Some(name),
@@ -318,8 +319,8 @@ impl MountSource {
     }
 }
 
-/// As cluster.js declares it: `data:/var/lib/data:ro`. For files from beside cluster.js that are in no volume, the first digits of their
-/// digest follow, so that `disco plan` shows when their content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+/// As cluster.js declares it: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the first digits of
+/// its digest follow, so that `disco plan` shows when their content changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;

@@ -1,4 +1,4 @@
-//! Copies of volumes. All copies of a volume on one node, or in one bucket, are in a folder there: a repository of `restic`.
+//! Copies of volumes. A node or a bucket keeps its copies of a volume in a folder, which is a `restic` repository.
 
 use super::{
     backup::{Backup, Bucket},
@@ -8,7 +8,7 @@ use super::{
 use alloc::{boxed::Box, format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// In place of a snapshot's id: the newest snapshot in the repository, as `restic` calls it.
+/// The name that `restic` accepts instead of a snapshot's id. It means the newest snapshot in the repository.
 pub const LATEST: &str = "latest";
 
 /// A repository in the replicated state.
@@ -19,7 +19,7 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: Keeper,
-    /// The volume's full name. The password is derived from it, so it stays the same when a new repository begins.
+    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository begins.
     #[n(10)]
     pub name: String,
     /// How many copies of the volume have failed since the last good one.
@@ -28,22 +28,23 @@ pub struct Repository {
     /// The last copy has failed because the keeper has too little room.
     #[n(12)]
     pub is_full: bool,
-    /// The volumes of linked services are copied in one go: the number of the first of them, and this volume's place in the order.
+    /// The volumes of linked services are copied as a group, one after the other. This holds the number of the group's first volume, and
+    /// this volume's position in the group.
     #[n(13)]
     pub turn: (u64, u32),
     /// The newest copy; `None`: the first one is not ready yet.
     #[n(2)]
     pub newest: Option<CopyRecord>,
-    /// A person or the plan has asked for a copy, which is not ready yet.
+    /// A person or the plan has asked for a copy, and that copy is not ready yet.
     #[n(3)]
     pub is_due: bool,
-    /// Why the last work with this repository has failed; empty: it has not.
+    /// Why the last operation on this repository failed; empty if it did not fail.
     #[n(4)]
     pub problem: String,
-    /// When that was asked for or has failed.
+    /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// No person has asked for the copy that is due. If it would be the first one, it must be small enough.
+    /// The plan, not a person, asked for the copy that is due. Size limits then apply if it is the first copy in this repository.
     #[n(7)]
     pub is_planned: bool,
     /// The time of the newest copy that was read back.
@@ -55,8 +56,8 @@ pub struct Repository {
     /// The repository is not needed any more, and its node deletes it.
     #[n(6)]
     pub is_over: bool,
-    /// The cluster that has made the repository, if this cluster was restored from a backup. That cluster may still run, so this one only
-    /// reads the repository, and never deletes its files.
+    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still run, so
+    /// this one only reads the repository, and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
     /// Copies before the newest one, the oldest first. If there are too many, some are missing here.
@@ -65,7 +66,7 @@ pub struct Repository {
     pub earlier: Vec<EarlierCopy>,
 }
 
-/// A copy in few bytes, because the state lists many of them.
+/// A compact record of a copy. It must be small, because the state lists many copies.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EarlierCopy {
     /// See [`CopyRecord::at_ms`].
@@ -197,12 +198,12 @@ pub struct MovePart {
     /// Its full name.
     #[n(0)]
     pub name: String,
-    /// Its number, and the number that it has after the move.
+    /// The volume's number before the move (`old`) and after it (`new`).
     #[n(1)]
     pub old: u64,
     #[n(2)]
     pub new: u64,
-    /// On the new node, and only for this move.
+    /// The number of a repository on the new node. It exists only for this move.
     #[n(3)]
     pub repository: u64,
     /// The newest copy in the repository.
@@ -251,10 +252,11 @@ pub struct CopySource {
     pub repository: u64,
     #[n(1)]
     pub snapshot: String,
-    /// The number of the volume whose place the new one takes. 0: none.
+    /// The number of the volume that the new volume replaces. 0: none.
     #[n(2)]
     pub replaces: u64,
-    /// If `on_loss` has begun the restore: the numbers of all its new volumes, which get their names together. Empty: a person has.
+    /// If `on_loss` began the restore: the numbers of all new volumes of that restore, which get their names at the same time. Empty if a
+    /// person began the restore.
     #[n(7)]
     #[cbor(default)]
     pub together: Vec<u64>,
@@ -264,7 +266,7 @@ pub struct CopySource {
     pub is_filled: bool,
 }
 
-/// Work on a volume and its repository, which may be on two nodes.
+/// An order to copy data between a volume and a repository. The two may be on different nodes.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CopyOrder {
     pub repository: u64,

@@ -5,7 +5,7 @@ use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// The secret of the first project with the login for Route 53: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+/// The name of the first project's secret that holds the login for Route 53: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
 pub const ROUTE53: &str = "route53";
 
 /// Who sets the records.
@@ -43,7 +43,7 @@ pub struct DnsAccess {
     pub mark: String,
 }
 
-/// Work for the driver: these are all addresses that a name must have. `Input::DnsSet` answers it.
+/// Tells the driver to give a name exactly these addresses. `Input::DnsSet` answers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsCall {
     pub access: DnsAccess,

@@ -1,4 +1,4 @@
-//! Health checks: how a node finds out whether a task works, and for what a service waits before it starts.
+//! Health checks: how a node finds out whether a task works, and what a service waits for before it starts.
 
 use super::units::{self, option};
 use alloc::{
@@ -14,7 +14,8 @@ use minicbor::{Decode, Encode};
 pub const EVERY_MS: u64 = 30_000;
 pub const TIMEOUT_MS: u64 = 30_000;
 pub const FAILURES: u32 = 3;
-/// Docker has no such time. It must be long, because a database that is killed while it creates its files may never start again.
+/// The default of `Health::grace_ms`, which Docker does not have. It must be long, because a database that is killed while it creates its
+/// files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
 /// A health check as a service or an image declares it. A field that is `None` has the image's value, or else the default.

@@ -33,7 +33,7 @@ pub fn full_name(name: &str) -> String {
 }
 
 /// cluster.js may name a file or folder beside it, like `./app.tar`, and `disco apply` pushes the image. In the cluster, the name belongs
-/// to the project: `blog/./app.tar`. Returns this project, and `None` for the name of any other image.
+/// to the project: `blog/./app.tar`. Returns the project that owns such a name, or `None` for any other image name.
 pub fn owner(name: &str) -> Option<Project> {
     match name.starts_with("./") {
         true => Some(Project::FIRST),

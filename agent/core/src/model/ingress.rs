@@ -12,7 +12,7 @@ pub const INGRESS_LABEL: &str = "ingress";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct IngressTable {
-    /// Without them, the node serves nothing.
+    /// If there are no routes, the node serves nothing.
     #[n(0)]
     pub routes: Vec<Route>,
     #[n(1)]
@@ -33,7 +33,7 @@ pub struct Route {
     /// The port that the service declares.
     #[n(2)]
     pub port: u16,
-    /// The service's first name, if `name` is another one: the node redirects visitors to it.
+    /// Set if `name` is not the service's first public name. The node then redirects visitors to this first name.
     #[n(3)]
     pub redirect: Option<PublicName>,
     /// Lines `user:password`, one of which visitors must know. Empty: the secret is not set, so no visitor may pass.

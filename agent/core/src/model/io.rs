@@ -45,7 +45,7 @@ pub struct DiskFacts {
     pub free: Option<u64>,
 }
 
-/// Why a node cannot be called, although it can call others.
+/// Why other nodes cannot connect to a node, although it can connect to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// No connection to its address can be made.
@@ -146,7 +146,7 @@ pub enum Input {
         id: u64,
         outcome: Result<(), String>,
     },
-    /// Answer to `Effect::Test`. `obstacle`: why the node cannot be called.
+    /// Answer to `Effect::Test`. `obstacle`: why this node cannot connect to the tested node.
     Tested {
         node: NodeId,
         address: String,
@@ -182,9 +182,10 @@ pub enum Input {
     },
     /// A member that knows no leader has answered this node's report with the members' addresses.
     MembersNamed(Vec<ManagerAddress>),
-    /// A member has answered this node's report. It comes before `ReportAnswered`.
+    /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
-    /// A node has refused this node's report with the code `DOUBLED`; `None`: a seed. It comes before `ReportAnswered`.
+    /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
+    /// comes before `ReportAnswered`.
     Doubled(Option<NodeId>),
     /// The driver has read the lists of seeds. While this node knows no manager, it also sends its reports to these addresses.
     Seeds(Vec<ManagerAddress>),
@@ -281,7 +282,7 @@ pub enum Effect {
         address: String,
         member: MemberId,
     },
-    /// Connect to a node, to find out whether it can be called; answered by `Tested`.
+    /// Connect to a node, to find out whether it is reachable; answered by `Tested`.
     Test {
         node: NodeId,
         address: String,
@@ -290,7 +291,7 @@ pub enum Effect {
     DeleteVolume {
         node: NodeId,
         address: String,
-        /// The full name; `None`: the number is that of a repository.
+        /// The volume's full name. `None`: `number` identifies a repository, not a volume.
         name: Option<String>,
         number: u64,
     },
@@ -333,7 +334,7 @@ pub enum Effect {
     },
     /// Save the keyring file, or delete it (`None`), before the answer to AddMember/RemoveMember is sent.
     Keyring(Option<Keyring>),
-    /// Save this node's orders before the next effect, which may carry them out.
+    /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
     Assignment(Orders),
     /// A call for the runtime.
     Task(TaskCall),
@@ -341,7 +342,7 @@ pub enum Effect {
     Links(LinkTable),
     /// Which public names this node must serve. It replaces the former table.
     Ingress(IngressTable),
-    /// The images that this node must have, all of them pushed. The driver gets missing ones from other nodes.
+    /// The pushed images that this node must have. The driver gets missing ones from other nodes.
     Images(Vec<Image>),
     /// Post this notice; answered by `Notified { id }`.
     Notify {
@@ -374,8 +375,8 @@ pub enum Effect {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ProviderCall {
     Launch(LaunchRequest),
-    /// Lists all machines. The nodes of the machines in `silent` were silent for long: if such a machine runs but its process does not
-    /// answer, the machine counts as stopped.
+    /// Lists all machines. `silent` names the machines whose nodes have been silent for a long time. If such a machine runs but its process
+    /// does not answer, the machine counts as stopped.
     Describe {
         silent: Vec<String>,
     },
@@ -388,7 +389,7 @@ pub enum ProviderCall {
     Terminate {
         id: String,
     },
-    /// Moves the cluster's public address to the first of these instances, unless one of them has it.
+    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
     Attach {
         ids: Vec<String>,
         address: String,

@@ -1,11 +1,12 @@
-//! A lease lets a node run tasks whose volumes the cluster restores elsewhere if the node is lost (`on_loss`).
+//! Leases for `on_loss`. If the cluster may restore a task's volumes on another node, the task runs only while its node has a lease.
 //!
-//! The node counts the lease from the moment when it has asked for it. The leader counts from a later moment: when it last heard the node.
-//! Each uses its own monotonic clock, so only the speed of the clocks matters. `docs/decisions/0015` has the reasons.
+//! The node counts the lease from the moment of its request. The leader counts from a later moment: when it last heard from the node. Each
+//! uses its own monotonic clock, so only the speed of the clocks matters. `docs/decisions/0015` has the reasons.
 
 use super::service::ServiceSpec;
 
-/// Why a task was stopped or not started, as text for people. The supervisor recognizes it, and starts the task when it has a new lease.
+/// Why a task was stopped or not started, as text for people. The supervisor recognizes this text, and starts the task when the node has a
+/// new lease.
 pub const LAPSED: &str = "stopped because of `on_loss`: its node has not reached the leader in time";
 
 /// The length of a task's lease in milliseconds. After this time, the cluster may restore its volumes on another node.
@@ -28,7 +29,8 @@ impl Lease {
         self.0 / 3 * 2
     }
 
-    /// The runner kills the task after this time. The rest is for clocks of different speeds, and for the kill itself.
+    /// The runner kills the task after this time. The rest of the lease is a margin for clocks of different speeds, and for the kill
+    /// itself.
     pub fn killed_after_ms(self) -> u64 {
         self.0 / 6 * 5
     }

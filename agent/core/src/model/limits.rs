@@ -17,11 +17,11 @@ pub const CLAIM_WAITS_MS: u64 = 600_000;
 pub const ALONE_AFTER_MS: u64 = 30_000;
 /// How long nodes can still return to the previous program, once every node runs the newer build.
 pub const OLDER_PROGRAMS_MS: u64 = 3_600_000;
-/// Clocks that differ by at most this much show the same time; a message may be late by about as much.
+/// Clocks that differ by at most this much count as equal, because a message may be delayed by about as much.
 pub const CLOCK_TOLERANCE_MS: u64 = 10_000;
 /// How long most voters' clocks must show an earlier time than the cluster's before the cluster's time is set back.
 pub const SET_BACK_AFTER_MS: u64 = 60_000;
-/// How long a problem must last before it is posted to the address in `notify`, and be absent before its end is posted.
+/// A problem is posted to the address in `notify` after it has lasted this long. Its end is posted after it has been absent this long.
 pub const NOTICE_AFTER_MS: u64 = 20_000;
 /// The first second of 2025: a clock that shows an earlier time was never set.
 pub const CLOCKS_SET_SINCE_MS: u64 = 1_735_689_600_000;
@@ -39,7 +39,7 @@ pub const SNAPSHOT_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data that nodes and the plan
 /// add has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
-/// The cluster's own backup: a snapshot, and what its encryption adds. It travels in pieces.
+/// Maximum size of the cluster's own backup: a snapshot plus the overhead of its encryption. The backup is sent in pieces.
 pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
 pub const BACKUP_PIECE_BYTES: usize = 32 * 1024;
 /// Maximum size of one Raft message from a peer. A batch of messages may be about as large.
@@ -174,7 +174,7 @@ pub const SEEDS_MAX: usize = 64;
 pub const SEED_LIST_BYTES_MAX: usize = 64 * 1024;
 /// One log line's text.
 pub const LOG_LINE_BYTES_MAX: usize = 4096;
-/// Maximum number of log lines that may be written at once. In the long run, the same number is allowed per second.
+/// Maximum number of log lines that may be written at once. `LOG_LINES_PER_SECOND` is the sustained rate.
 pub const LOG_LINES_BURST: u64 = 400;
 pub const LOG_LINES_PER_SECOND: u64 = 100;
 /// The same for log lines from scripts.
@@ -198,7 +198,7 @@ pub const ORDERS_BYTES_MAX: usize = 256 * 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
 /// Connections that one node carries for links and public ports at the same time.
 pub const LINK_CONNECTIONS_MAX: usize = 500;
-/// Links of one service, and the TCP ports of one task to which they can lead.
+/// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
 pub const LINKS_PER_SERVICE_MAX: usize = 64;
 pub const LISTENING_PORTS_MAX: usize = 32;
 /// Certificates that the cluster keeps, including those of names that are not public any more.
@@ -209,7 +209,7 @@ pub const DNS_NAMES_MAX: usize = 128;
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
 /// A certificate that a person has set is a problem when it expires within this time, or within a third of its life if that is shorter.
 pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * 24 * 3_600_000;
-/// A certificate that is valid for less is refused. Otherwise, a faulty authority would get orders again and again.
+/// A certificate with a shorter lifetime is refused. Otherwise, a faulty authority would get orders again and again.
 pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
 /// How often an authority may be asked to issue a certificate for the same name within `CERTIFICATES_COUNTED_MS`, or within the life of the
 /// last certificate if that is shorter. Let's Encrypt allows five a week.
@@ -219,47 +219,48 @@ pub const CERTIFICATES_COUNTED_MS: u64 = 7 * 24 * 3_600_000;
 pub const ORDER_WAITS_MS: [u64; 5] = [60_000, 5 * 60_000, 20 * 60_000, 3_600_000, 6 * 3_600_000];
 /// An order that has not ended after this long is given up.
 pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
-/// The certificate of an authority's own server, as PEM, and the URL of its directory.
+/// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
 pub const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
 pub const AUTHORITY_URL_BYTES_MAX: usize = 256;
-/// How long a task of a public service keeps running at least when others have taken over. Within about a second, no node sends it new
-/// requests. After this time, the runner waits for the requests that have begun (`TaskCall::Stop`).
+/// The minimum time that a task of a public service keeps running after other tasks have taken over. Within about a second, no node sends
+/// it new requests. After this time, the runner waits for the requests that have begun (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
-/// Host names at which the services of a cluster are public, the names with their paths, and the bytes of both parts of a name.
+/// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
 pub const PUBLIC_HOSTS_MAX: usize = 64;
 pub const PUBLIC_NAMES_MAX: usize = 256;
 pub const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub const PUBLIC_PATH_BYTES_MAX: usize = 256;
-/// Connections of visitors to one node: the maximum number, the maximum from one address, and the number from which on each new connection
-/// closes the one that was unused for longest.
+/// Connections of visitors to one node: the maximum number, the maximum from one address, and a threshold. Once the threshold is reached,
+/// each new connection closes the connection that has been idle the longest.
 pub const VISITORS_MAX: usize = 2048;
 pub const VISITORS_PER_ADDRESS_MAX: usize = 128;
 pub const VISITORS_IDLE_MAX: usize = 96;
 /// The header lines of a visitor's request.
 pub const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Requests that one HTTP/2 connection of a visitor carries at a time. The visitor may leave all answers unread, and each one then keeps up
-/// to three pieces of this size in memory. Together, the connections from one address need at most 48 MiB for them.
+/// to three pieces of `ANSWER_PIECE_BYTES` in memory. Together, the connections from one address need at most 48 MiB for them.
 pub const REQUESTS_PER_VISITOR_MAX: u32 = 8;
 pub const ANSWER_PIECE_BYTES: usize = 16 * 1024;
 /// Unused connections that a node keeps to each task of a public service.
 pub const TASK_CONNECTIONS_KEPT: usize = 16;
 /// The newest requests of visitors that a node remembers, for all public services together.
 pub const REQUESTS_KEPT: usize = 1_000;
-/// The part of a request's path that it remembers, in characters.
+/// How many characters of a request's path the node remembers.
 pub const REQUEST_PATH_CHARS_MAX: usize = 200;
 /// Addresses whose wrong passwords a node counts.
 pub const WRONG_LOGINS_KEPT: usize = 1024;
-/// Volumes and folders of the node that one container gets, and the volumes among them.
+/// Maximum number of mounts of one container (volumes and folders of the node), and how many of them may be volumes.
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Volumes of all projects.
 pub const VOLUMES_MAX: usize = 256;
-/// The range of a volume's `size`. ext4 takes a third of the smallest one for itself, and has no files of 16 TiB.
+/// The range of a volume's `size`. At the minimum, ext4 needs a third of the volume for itself. The maximum exists because a file on ext4
+/// must be smaller than 16 TiB.
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Folders with copies of volumes on all nodes together.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Nodes that keep copies of the same volume. If a new copy goes to one more, the oldest copies are deleted.
+/// Nodes that keep copies of the same volume. If a new copy goes to an additional node, the oldest copies are deleted.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
 /// Copies go into the same repository for this long, and then into a new one. This is how the space of old copies becomes free. `keep` in
 /// cluster.js sets another time, within the next two limits.
@@ -276,7 +277,7 @@ pub const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub const COPY_EVERY_MS_MIN: u64 = 900_000;
-/// Bytes that a copy transfers in a second at most, unless cluster.js sets `rate`, and the lowest `rate`.
+/// The default and the minimum of `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub const COPY_RATE_MIN: u64 = 64 << 10;
 /// The rule of a node's time zone.
@@ -344,9 +345,9 @@ pub const IMAGES_PUSHED_MAX: usize = 256;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.
 pub const IMAGE_UNUSED_MS_MAX: u64 = 24 * 3_600_000;
-/// A file or folder beside cluster.js that travels to containers.
+/// Maximum size of a file or folder beside cluster.js that is sent to containers.
 pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
-/// Nodes that are asked for an image before its registry.
+/// How many nodes are asked for an image before its registry is asked.
 pub const IMAGE_SOURCES_MAX: usize = 8;
 /// Files of images that a node sends to other nodes at the same time.
 pub const IMAGE_FILES_SENT_MAX: usize = 6;

@@ -14,7 +14,7 @@ pub struct LinkTable {
     /// The links of this node's tasks.
     #[n(0)]
     pub links: Vec<Link>,
-    /// The services that `links` and `published` lead to, and those of `callers`, by full name.
+    /// The target services of `links`, `published`, `callers` and `ingress`, by full name.
     #[n(1)]
     pub targets: BTreeMap<String, Target>,
     /// The services that may connect to this node's tasks, and the nodes that run them.
@@ -27,21 +27,22 @@ pub struct LinkTable {
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
-    /// Only for a node that others cannot call: the nodes that may connect to its tasks, and their addresses. It connects to them instead.
+    /// Set only if other nodes cannot connect to this node. Lists the nodes that need to reach its tasks, with their addresses, so that
+    /// this node can open the connections itself.
     #[n(5)]
     #[cbor(default)]
     pub calls: BTreeMap<NodeId, String>,
-    /// Only for a node that others cannot call: the way to other such nodes.
+    /// Set only if other nodes cannot connect to this node. Names the relay through which it reaches other nodes with the same problem.
     #[n(6)]
     #[cbor(default)]
     pub relay: Option<Relay>,
-    /// The nodes that this node connects with each other, because they cannot be called. Empty for most nodes.
+    /// The nodes between which this node relays connections, because they cannot accept connections themselves. Empty for most nodes.
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
 }
 
-/// A node that connects two others, which can only call.
+/// A node that relays connections between two nodes that can open connections but cannot accept them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Relay {
     #[n(0)]
@@ -49,7 +50,7 @@ pub struct Relay {
     /// `host:port`
     #[n(1)]
     pub address: String,
-    /// The nodes that it leads to.
+    /// The nodes that can be reached through this relay.
     #[n(2)]
     pub leads_to: Vec<NodeId>,
 }
@@ -104,7 +105,7 @@ pub struct Endpoint {
     /// The address at which other nodes reach the node: `host:port`.
     #[n(2)]
     pub address: String,
-    /// The ports on which the task listens: from the port that callers name to the port in the task's network.
+    /// The ports on which the task listens. Maps the port that callers ask for to the port in the task's network.
     #[n(3)]
     pub ports: BTreeMap<u16, u16>,
     /// Whether the task has a network of its own. Otherwise it listens at the node's address.
@@ -120,7 +121,8 @@ pub struct Caller {
     pub service: String,
     #[n(1)]
     pub target: String,
-    /// The nodes with tasks of the calling service. Other nodes cannot connect for it. Empty for visitors: any node passes them on.
+    /// The nodes with tasks of the calling service. No other node may connect on behalf of that service. Empty for visitors, because any
+    /// node may forward their connections.
     #[n(2)]
     pub nodes: Vec<NodeId>,
 }
@@ -143,9 +145,9 @@ pub const fn link_address(index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 80, 0, index + 1)
 }
 
-/// The loopback address of a link if the task uses the node's network. There, the links of different tasks must differ. Several nodes may
-/// share one machine, but tasks have different numbers in the whole cluster. Two tasks on one machine get the same address only if their
-/// numbers are equal in the lowest 13 bits.
+/// The loopback address of a link if the task uses the node's network. In that network, the links of different tasks need different
+/// addresses. Several nodes may share one machine, but tasks have different numbers in the whole cluster. Two tasks on one machine get the
+/// same address only if their numbers are equal in the lowest 13 bits.
 pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     let bits = ((task.0 & 0x1fff) as u32) << 7 | index as u32;
     let [_, second, third, fourth] = bits.to_be_bytes();

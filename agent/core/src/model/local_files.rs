@@ -19,7 +19,7 @@ use alloc::{
     vec::Vec,
 };
 
-/// The module with the list. No module that people write has a hidden name.
+/// The name of the module that holds the list. It cannot collide with a user's module, because those never have hidden names.
 pub const LIST: &str = ".files";
 
 /// Whether the image with this name has files from beside cluster.js.
@@ -50,7 +50,7 @@ pub enum Found {
 pub struct FileList(pub BTreeMap<String, Found>);
 
 impl FileList {
-    /// The list of a project's modules. Lines that this release does not understand are left out, so their paths count as missing.
+    /// Reads the list from a project's modules. Lines that this release does not understand are left out, so their paths count as missing.
     pub fn of(modules: &BTreeMap<String, String>) -> FileList {
         let line = |line: &str| {
             let mut words = line.splitn(4, ' ');
@@ -89,7 +89,7 @@ impl FileList {
     }
 
     /// Adds the packed content from this list to the mounts of one declaration's services. A folder that a container writes to becomes a
-    /// volume, also for the containers that only read it. Mounts whose paths are not in the list stay as they are.
+    /// volume, even for the containers that only read it. Mounts whose paths are not in the list stay as they are.
     ///
     /// # Errors
     /// A sentence that names the service and the mistake.

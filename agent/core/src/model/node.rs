@@ -104,8 +104,8 @@ impl NodeState {
 /// Once the log may contain this kind of command, a node's name and labels in the state follow the node's configuration.
 pub const KIND_OF_DESCRIPTIONS: u32 = 7;
 
-/// What people see as the state of a ready node to which the leader cannot connect. It is no `NodeState`, because each leader finds it out
-/// by itself.
+/// The state shown to people for a node that is ready, but that the leader cannot connect to. It is not a `NodeState`, because each leader
+/// finds this out for itself.
 pub const UNREACHABLE: &str = "unreachable";
 
 /// The role that a node may have. A node with a `Worker` token never becomes a voter by itself.
@@ -127,7 +127,7 @@ impl Role {
     }
 }
 
-/// As which Unix users a node's tasks run.
+/// Which Unix users a node's tasks run as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TaskUsers {
     /// The node has not reported this to the present leader yet.
@@ -153,7 +153,7 @@ impl TaskUsers {
         }
     }
 
-    /// A newer build may send a word that this one does not know.
+    /// Returns `Unknown` for a word that this build does not know, because a newer build may send one.
     pub fn parse(text: &str) -> TaskUsers {
         TaskUsers::ALL.into_iter().find(|users| users.as_str() == text).unwrap_or_default()
     }

@@ -18,7 +18,7 @@ impl Problem {
     }
 }
 
-/// The problems that were posted and have not ended since: the text of each by its subject.
+/// The problems that were posted and have not ended since. Maps each problem's subject to its text.
 pub type Posted = BTreeMap<String, String>;
 
 /// One message to the address in the cluster's option `notify`.

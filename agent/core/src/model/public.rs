@@ -27,7 +27,8 @@ pub struct Public {
     /// How long the service may take to begin its answer.
     #[n(2)]
     pub timeout_ms: Option<u64>,
-    /// The name of a secret of the service's project, with a certificate for all names and its private key. The cluster orders none then.
+    /// The name of a secret of the service's project, which holds a certificate for all names and its private key. If this is set, the
+    /// cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
 }
@@ -67,7 +68,7 @@ impl PublicName {
     /// Reads `example.org` or `example.org/api`.
     ///
     /// # Errors
-    /// Why this is no public name.
+    /// Why the text is not a valid public name.
     pub fn parse(text: &str) -> Result<PublicName, String> {
         if text.contains("://") {
             return Err("leave out `https://`: both protocols lead to the service".into());
@@ -109,7 +110,7 @@ impl PublicName {
         self.rest(path).is_some()
     }
 
-    /// What follows the name's own path in a path that it covers.
+    /// The part of `path` after this name's own path; `None` if this name does not cover `path`.
     pub fn rest<'a>(&self, path: &'a str) -> Option<&'a str> {
         path.strip_prefix(self.path.trim_end_matches('/')).filter(|rest| rest.is_empty() || rest.starts_with('/'))
     }

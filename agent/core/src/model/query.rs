@@ -74,8 +74,8 @@ pub enum Request {
     },
     /// A node's report about itself.
     Report(Report),
-    /// What would change in a project if these modules were applied (path to source). `None`: if the modules before those in force were
-    /// applied again. The leader runs `configure` and records its calls without carrying them out.
+    /// What would change in a project if these modules were applied (path to source). With `None`, plans a rollback to the previous
+    /// modules. The leader runs `configure` and records its calls without carrying them out.
     Plan {
         project: Project,
         modules: Option<BTreeMap<String, String>>,
@@ -86,15 +86,15 @@ pub enum Request {
         expression: String,
     },
     /// Continue on this node without these managers, which are gone for good. If the list is empty, the answer only names the managers that
-    /// this node misses. Never forwarded.
+    /// this node cannot reach. Never forwarded.
     Recover {
         lost: Vec<NodeId>,
     },
-    /// The cluster's own backup, from this manager's copy of the state, which must contain the log entry `index`. Never forwarded.
+    /// The cluster's own backup, from this manager's copy of the state. That copy must include the log entry `index`. Never forwarded.
     Backup {
         index: u64,
     },
-    /// This new cluster takes the content of a backup, and is going to have `nodes` nodes. Never forwarded.
+    /// Restores a backup into this new cluster, which will have `nodes` nodes. Never forwarded.
     Restore {
         content: SecretValue,
         nodes: u32,
@@ -154,7 +154,7 @@ impl Op {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Query {
     Status,
-    /// The status without `problems`, `notes` and `unplaced`, which the leader has to plan for.
+    /// The status without `problems`, `notes` and `unplaced`, which the leader can compute only by making a plan.
     Facts,
     KvGet(String),
     KvList {
@@ -215,12 +215,13 @@ pub enum Answer {
         authorities: Authorities,
         /// The reported Raft seat, if it has left the group: the node must give it up.
         leave_seat: Option<MemberId>,
-        /// The leader cannot call the node. So the node must connect to the managers when they have a request.
+        /// The leader cannot connect to the node. So the node must open connections to the managers, over which they can send their
+        /// requests.
         calls_back: bool,
         log: LogFacts,
     },
-    /// A member that knows no leader answers a node's report with this: the newest known address of each member. Each member
-    /// answers the report of a leader with this, too, but without addresses.
+    /// A member that knows no leader answers a node's report with this: the newest known address of each member. Any member also gives this
+    /// answer, without addresses, to a report from a leader.
     Leaderless {
         members: Vec<Peer>,
         log: LogFacts,
@@ -234,7 +235,7 @@ pub enum Answer {
         local_images: Vec<String>,
         /// See `Declaration::missing_files`.
         local_files: Vec<WantedFiles>,
-        /// What the services of all projects want open after the change.
+        /// The ports that the services of all projects need open after the change.
         open_ports: BTreeSet<OpenPort>,
     },
     /// The printed value of an expression, or the script's error.
@@ -373,9 +374,9 @@ pub struct StatusView {
     pub rotation: Option<RotationView>,
     /// The nodes whose clocks are wrong, as the leader measures it.
     pub wrong_clocks: Vec<WrongClock>,
-    /// As which users the tasks of each node run, as far as this leader knows.
+    /// Which users the tasks of each node run as, as far as this leader knows.
     pub task_users: BTreeMap<NodeId, TaskUsers>,
-    /// Why this leader cannot call these nodes, which are alive.
+    /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
     pub volumes: Vec<VolumeView>,
     pub given_up_volumes: Vec<GivenUpVolume>,

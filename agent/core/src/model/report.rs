@@ -33,7 +33,7 @@ pub struct Report {
     /// The name in the node's configuration; empty: an older build does not send it.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Addresses of managers at which the node has just tried in vain to send this report. The driver fills this.
+    /// Addresses of managers to which the node has just failed to send this report. The driver fills this.
     pub unreached: Vec<String>,
     /// The highest log index that the node has applied or has got orders for; 0: an older build does not send it.
     pub applied: u64,
@@ -43,7 +43,7 @@ pub struct Report {
     pub doubled: bool,
 }
 
-/// The code of a report's refusal if another process may run as the same node.
+/// A report is refused with this code if a second process may be running with the same node id.
 pub const DOUBLED: &str = "doubled";
 
 /// A log entry. Positions compare as in a Raft election: first by term, then by index.

@@ -145,7 +145,7 @@ pub enum RegistrationKind {
     Key { name: String },
 }
 
-/// One call of a project's script. The leader makes it, except for the hook `follower()`: the node that stopped leading calls this one.
+/// One call of a project's script. The leader makes all calls except `follower()`, which runs on the node that stopped leading.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScriptCall {
     pub project: Project,

@@ -10,8 +10,8 @@ use minicbor::{Decode, Encode};
 
 /// A secret with this prefix in its name is the login for a registry of images: `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
-/// The secret of the first project that encrypts the cluster's own backups. Its name has a space, so that no script can name it: a backup
-/// has the secrets of all projects.
+/// The name of the secret that encrypts the cluster's own backups; it belongs to the first project. A backup contains the secrets of all
+/// projects, so no script may use this key. The space in the name ensures that.
 pub const BACKUP_KEY: &str = "disco backup";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]

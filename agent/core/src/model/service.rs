@@ -98,10 +98,10 @@ pub struct ServiceSpec {
     /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
-    /// Variables whose values are secrets of the service's project: from the variable to the secret's name.
+    /// Variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
     #[n(16)]
     pub env_secrets: Option<BTreeMap<String, String>>,
-    /// How its tasks are checked. `None`: as the image says, and without an image's check by `grace_ms`.
+    /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
     #[n(17)]
     pub health: Option<Health>,
     /// The services that must have reached a milestone before this one starts for the first time or is updated. Restarts do not wait.
@@ -110,13 +110,13 @@ pub struct ServiceSpec {
     /// The program runs at these times, and ends each time.
     #[n(19)]
     pub schedule: Option<Box<Schedule>>,
-    /// The services that a task can call: from the host name that the task uses to the service.
+    /// The services that a task can call. Maps the host name that the task uses to the service's name.
     #[n(20)]
     pub links: Option<BTreeMap<String, String>>,
     /// The service has no tasks. Links to it lead to this address outside the cluster, like `10.0.0.9:5432`.
     #[n(21)]
     pub external: Option<String>,
-    /// Arguments whose values are secrets: from the position in `command`, where an empty text stands, to the secret's name.
+    /// Arguments whose values are secrets. Maps a position in `command`, which holds an empty string there, to the secret's name.
     #[n(22)]
     pub command_secrets: Option<BTreeMap<u32, String>>,
     /// The names at which the internet reaches the service.
@@ -287,8 +287,8 @@ impl ServiceSpec {
         !self.has_public_port() && self.may_start_first()
     }
 
-    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports needs another node for this:
-    /// each node leads to these ports, wherever the copy runs.
+    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports needs a second node for this.
+    /// That works because every node forwards these ports to the copy, wherever it runs.
     pub fn may_start_first(&self) -> bool {
         // A program in the node's network opens its ports there.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
@@ -299,8 +299,8 @@ impl ServiceSpec {
     /// The spec of the task that `disco run` makes: with the same environment, files, volumes and links. The task's first process only
     /// waits until it is killed.
     pub fn for_single_task(&self) -> ServiceSpec {
-        // `replicas_by_hand` says that there is one task. Instead of `EveryNode`, declare two: with one, folders of the node would bind the
-        // service (see `data`).
+        // `replicas_by_hand` sets the real number of tasks to one. Replace `EveryNode` with a count of two, because with a count of one,
+        // folders of the node would bind the service to that node (see `data`).
         let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
         // The service's own tasks have the fixed ports.
@@ -398,7 +398,7 @@ impl ServiceSpec {
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
         options.extend(container.iter().flat_map(|container| container.options()));
-        // The grace of a check has another meaning, and replaces this one.
+        // `health.grace_ms` means something different from `grace_ms`, but has the same option name. If it is set, show only it.
         if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
             options.push(option("health.grace", [units::duration(*grace_ms)]));
         }
@@ -469,7 +469,7 @@ pub struct ServiceRecord {
     /// same program.
     #[n(9)]
     pub renewed: Option<u64>,
-    /// Why the update before this version stopped, if this version is the return to the one before.
+    /// If this version is a rollback after a stopped update: why that update stopped.
     #[n(10)]
     pub went_back: Option<String>,
 }

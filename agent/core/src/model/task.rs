@@ -67,7 +67,7 @@ impl TaskRecord {
         waits && !self.started && self.seen.restarts == 0 && self.seen.error.is_empty() && is_present(node)
     }
 
-    /// Whether new connections may lead to the task. As soon as a task is unhealthy, they may not, although its processes still run.
+    /// Whether new connections may lead to the task. An unhealthy task gets no new connections, even while its processes still run.
     pub fn takes_connections(&self, node: Option<NodeState>) -> bool {
         self.wanted && self.still_answers(node)
     }
@@ -122,7 +122,7 @@ pub struct TaskSeen {
 }
 
 impl TaskSeen {
-    /// Whether one of the fields is set that kind 7 added.
+    /// Whether any field that kind 7 added is set.
     pub(super) fn has_new_fields(&self) -> bool {
         self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
     }
@@ -220,7 +220,7 @@ pub struct TaskOrder {
     /// The task is wanted, but not now, because too few nodes are alive.
     #[n(5)]
     pub hold: Option<Hold>,
-    /// The number of the service's user. Nodes that can use it run the task as this user, if the spec names none.
+    /// The number of the service's user. If the spec names no user and the node can switch users, the task runs as this user.
     #[n(6)]
     pub user: Option<u32>,
     /// The number of each volume in `ServiceSpec::data`, in the same order. A volume that was given up and created again has a new number,
@@ -228,7 +228,7 @@ pub struct TaskOrder {
     #[n(7)]
     #[cbor(default)]
     pub volumes: Vec<u64>,
-    /// For each of `ServiceSpec::links` by its name: the first port that the other service declares. Links without one are missing here.
+    /// Maps the name of each link to the first port that its target declares. Links whose target has no port are left out.
     #[n(8)]
     #[cbor(default)]
     pub link_ports: BTreeMap<String, u16>,
@@ -286,11 +286,11 @@ pub struct Orders {
     #[n(5)]
     #[cbor(default)]
     pub links: Box<LinkTable>,
-    /// The public names that the node serves. It has keys and passwords in plain text, so it is encrypted on the disk, too.
+    /// The public names that the node serves. The table has keys and passwords in plain text, so the node also encrypts it on the disk.
     #[n(6)]
     #[cbor(default)]
     pub ingress: Box<IngressTable>,
-    /// The node has a lease (`model::lease`) since it sent the report with this `wall_ms`. Never stored.
+    /// Grants the node a lease (`model::lease`), which counts from when the node sent the report with this `wall_ms`. Never stored.
     #[n(11)]
     pub lease: Option<u64>,
 }
@@ -308,7 +308,8 @@ pub enum TaskEvent {
         ports: BTreeMap<u16, u16>,
         #[n(2)]
         ready: bool,
-        /// The runtime checks the task, and `Checked` follows. Then `ready` says whether a check has passed already. `None`: no check.
+        /// Set if the runtime checks the task's health; `Checked` follows. In that case, `ready` says whether a check has passed already.
+        /// `None`: no check.
         #[n(3)]
         limits: Option<HealthLimits>,
     },
@@ -365,7 +366,7 @@ pub enum TaskEvent {
         #[n(0)]
         failure: Option<String>,
     },
-    /// The program that checks the task needs the task's secrets, and this runtime does not have them, because another one has started the
+    /// The program that checks the task needs the task's secrets, and this runtime does not have them, because another runtime started the
     /// task. The call `Secrets` must follow.
     #[n(10)]
     LacksSecrets,
@@ -450,7 +451,8 @@ pub enum TaskCall {
         #[n(1)]
         secrets: TaskSecrets,
     },
-    /// The leases of all tasks (`model::lease`) count from this moment. The runtime kills a task whose lease is over, and starts none.
+    /// The leases of all tasks (`model::lease`) count from this moment. If a task's lease has expired, the runtime kills the task and
+    /// refuses to start it.
     #[n(11)]
     Lease {
         /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the runner.

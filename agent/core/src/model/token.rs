@@ -15,7 +15,7 @@ pub struct TokenRecord {
     /// Short public name, shown by `token ls`.
     #[n(0)]
     pub id: String,
-    /// SHA-256 of the secret, while builds before kind 6 must be able to read it; empty afterwards.
+    /// SHA-256 of the secret, as long as builds before kind 6 must be able to read the state; empty afterwards.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: Vec<u8>,
     #[n(2)]
@@ -52,7 +52,7 @@ pub fn write_labels(labels: &TokenLabels) -> Vec<String> {
     labels.iter().map(write).collect()
 }
 
-/// The data about its token that a client sent. The driver has checked that the client has the secret.
+/// What a client sent about its token. The driver has checked that the client has the secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShownToken {
     pub key: TokenKey,

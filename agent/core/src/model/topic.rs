@@ -6,7 +6,7 @@ use super::project::Project;
 pub enum Topic {
     /// Keys of a project. People and the project's script may change them. The leader's plan does not depend on keys.
     Keys(Project),
-    /// The modules of a project: people may change them, also with a deploy certificate.
+    /// The modules of a project: people may change them, even if they have only a deploy certificate.
     Modules(Project),
     /// The declaration of a service: only the project's script may ask for it.
     Service(Project),

@@ -34,7 +34,7 @@ pub struct GivenUpVolume {
     /// When it was given up, or its import began.
     #[n(2)]
     pub since_ms: u64,
-    /// Its time is over, and its node deletes the data.
+    /// The data is no longer kept, and its node must delete it.
     #[n(3)]
     pub is_over: bool,
     /// The number of the import that fills it.
@@ -43,11 +43,11 @@ pub struct GivenUpVolume {
     /// Its data comes from this copy.
     #[n(5)]
     pub copy: Option<CopySource>,
-    /// A copy has taken its place, so its data may be newer than that of the present volume. Only a person deletes it.
+    /// This volume was replaced by one restored from a copy, so it may have newer data than its replacement. Only a person may delete it.
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
-    /// A move or an import has made its successor, so it comes back only by its number.
+    /// A move or an import has replaced this volume, so a person can bring it back only by its number, not by its name.
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
@@ -105,7 +105,7 @@ pub enum VolumeChange {
     Restore {
         #[n(0)]
         number: u64,
-        /// Bring it back even if there is another volume of its name, which is then given up.
+        /// Bring it back even if there is another volume with the same name. That volume is then given up.
         #[n(1)]
         replace: bool,
         /// Set if this restore ends an import: all data of the import with this number has arrived.
@@ -120,10 +120,10 @@ pub enum VolumeChange {
         name: String,
         #[n(1)]
         node: NodeId,
-        /// A random number, by which its sender finds the volume.
+        /// A random number, which the client that sent this change uses to find the new volume.
         #[n(2)]
         import: u64,
-        /// A volume of this name may exist.
+        /// Allow the import even if a volume with this name exists.
         #[n(3)]
         replace: bool,
     },
@@ -135,7 +135,7 @@ pub enum VolumeChange {
         #[n(1)]
         early: bool,
     },
-    /// The node has deleted this data: that of a given-up volume, or a repository with copies.
+    /// The node has deleted the given-up volume or the repository with this number.
     #[n(4)]
     Forget(#[n(0)] u64),
     /// A copy of the volume is due now.
@@ -147,7 +147,7 @@ pub enum VolumeChange {
         /// The node that gets the copy; `None`: the cluster chooses.
         #[n(1)]
         node: Option<NodeId>,
-        /// The plan asks for it, and no person. See [`Repository::is_planned`].
+        /// The plan, not a person, asks for the copy. See [`Repository::is_planned`].
         #[n(2)]
         is_planned: bool,
     },
@@ -159,7 +159,7 @@ pub enum VolumeChange {
         #[n(1)]
         copy: CopyRecord,
     },
-    /// Prepares a new volume at this node, which gets the data of a copy in this repository.
+    /// Prepares a new volume on `node`. The volume gets its data from a copy in `repository`.
     #[n(7)]
     FromCopy {
         /// Its full name. If the copied volume has this name, the new one takes its place.
@@ -169,7 +169,7 @@ pub enum VolumeChange {
         node: NodeId,
         #[n(2)]
         repository: u64,
-        /// A random number, by which its sender finds the volume.
+        /// A random number, which the client that sent this change uses to find the new volume.
         #[n(3)]
         import: u64,
         /// The time of the copy; `None`: the newest one.
@@ -179,7 +179,7 @@ pub enum VolumeChange {
     /// The new volume with this number has the data of its copy.
     #[n(8)]
     Filled(#[n(0)] u64),
-    /// A copy into this repository has failed, or a copy from it into the new volume with this number.
+    /// Copying has failed: either into this repository, or from this repository into the new volume `volume`.
     #[n(9)]
     CopyFailed {
         #[n(0)]
@@ -194,7 +194,8 @@ pub enum VolumeChange {
         #[n(3)]
         is_full: bool,
     },
-    /// Moves a volume to this node, with all volumes that services use together with it. The volume's own node cancels its move.
+    /// Moves a volume to this node, with all volumes that services use together with it. If `node` is the volume's current node, this
+    /// cancels a move in progress.
     #[n(10)]
     Move {
         /// Its full name.
@@ -226,7 +227,7 @@ pub enum VolumeChange {
         #[n(2)]
         is_final: bool,
     },
-    /// Records the time zone of a node with volumes, which are copied at night.
+    /// Records the time zone of a node with volumes, so that they can be copied during the node's night.
     #[n(13)]
     Zone {
         #[n(0)]
@@ -244,7 +245,7 @@ pub enum VolumeChange {
         /// The node that gets the new volumes.
         #[n(1)]
         node: NodeId,
-        /// For how long the leader has not heard the node of the volume.
+        /// How long the leader has not heard from the volume's node.
         #[n(2)]
         silent_ms: u64,
     },

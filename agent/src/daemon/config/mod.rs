@@ -154,7 +154,8 @@ impl Config {
     }
 
     /// The `host:port` that other nodes use to reach this node, which listens at `bound`. This is `advertise`, or an
-    /// address of `bind_interface`. Without both, it is `bound`; if that stands for all addresses, it is the first that is not loopback.
+    /// address of `bind_interface`. If neither is set, it is `bound`. If `bound` means all addresses, it is the machine's first address
+    /// that is not loopback.
     ///
     /// # Errors
     /// No interface has a usable address.
@@ -190,7 +191,7 @@ impl Config {
     }
 }
 
-/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses, or advertises one, all addresses.
+/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses, or advertises one, the default includes IPv6 too.
 fn listens_by_default(advertise: Option<&str>, addresses: &[(String, IpAddr)]) -> SocketAddr {
     let advertises_ipv6 = advertise.and_then(|text| text.parse().ok()).is_some_and(|address: SocketAddr| address.is_ipv6());
     let has = |is_it: fn(&IpAddr) -> bool| addresses.iter().any(|(_, ip)| is_it(ip) && !ip.is_loopback() && !is_link_local(*ip));
@@ -203,8 +204,8 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Why other nodes cannot reach a node at the address `advertised` if it listens at `listen`. `None`: that can work, for example through a
-/// NAT.
+/// Why other nodes cannot reach a node at the address `advertised` if it listens at `listen`. `None`: the combination can work, for example
+/// through a NAT.
 fn unserved(listen: SocketAddr, advertised: &str) -> Option<&'static str> {
     let ip = advertised.parse::<SocketAddr>().ok()?.ip();
     match listen.ip() {

@@ -10,7 +10,7 @@ pub enum Raw {
 }
 
 const URL_BYTES_MAX: usize = 512;
-/// Error messages cut longer values.
+/// Error messages truncate values that are longer than this.
 const SHOWN_CHARS_MAX: usize = 80;
 
 impl Raw {
@@ -166,7 +166,7 @@ fn is_name(text: &str) -> bool {
 }
 
 /// Whether a person may give this `host:port` for a node: the host is an IPv4 address, an IPv6 address in brackets, or a DNS name
-/// (RFC 1123, section 2.1). [`node::is_address`] accepts more, because nodes of all releases must agree on it.
+/// (RFC 1123, section 2.1). [`node::is_address`] accepts more, because that check must give the same result in all releases.
 fn is_host_and_port(text: &str) -> bool {
     let Some((host, _)) = text.rsplit_once(':') else { return false };
     let label = |label: &str| {

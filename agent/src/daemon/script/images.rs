@@ -78,7 +78,7 @@ pub async fn resolve<'a>(
                     log::warn!("service {service} keeps its image {name}: {why}");
                     before
                 }
-                // A name without a registry may be that of an image on the person's machine, so say how to push it.
+                // A name without a registry may refer to an image on the person's machine, so say how to push it.
                 (Err(why), None) if image.registry() == HUB => {
                     let push = format!("docker save {name} | disco image push {name}");
                     return Err(format!("service `{service}`: {why}; if the image is only on your machine: {push}"));

@@ -101,8 +101,8 @@ pub struct NodeFacts {
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
     pub images: Arc<Images>,
-    /// The folder with this node's tasks, if all nodes are processes of the same user on this machine. Then all of them can run containers,
-    /// or none.
+    /// The folder with this node's tasks. Set only if all nodes are processes of the same user on this machine. In that case, either all
+    /// nodes can run containers or none can, so a check on this node is enough.
     pub tasks_of_all: Option<PathBuf>,
 }
 
@@ -298,7 +298,7 @@ impl Runner {
         Ok(Ok(report))
     }
 
-    /// People should see at once that their machine cannot run containers, not only when a task fails.
+    /// Fails if the declaration has containers that this machine cannot run, so that people learn this at once and not when a task fails.
     async fn can_run_containers(&self, declaration: &Declaration) -> Result<(), String> {
         let first = declaration.services.iter().find(|(_, spec)| spec.container.is_some());
         let (Some((service, _)), Some(tasks)) = (first, self.node_facts.tasks_of_all.clone()) else { return Ok(()) };

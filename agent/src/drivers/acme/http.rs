@@ -26,7 +26,7 @@ pub struct Http {
 }
 
 impl Http {
-    /// `root`: the certificate that vouches for the server, as PEM. `None`: the server has one that browsers trust.
+    /// `root`: the certificate that vouches for the server, as PEM. `None`: trust the root certificates that browsers trust.
     ///
     /// # Errors
     /// The certificate cannot be read.

@@ -33,7 +33,7 @@ use std::{
 const PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Carries out one step. Also returns the name in the call; empty if it has none. `evaluate`: see `dns`.
+/// Carries out one step. Returns the call's domain name (empty if it has none) and the result. `evaluate`: see `dns`.
 pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
@@ -54,7 +54,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certifi
     }
 }
 
-/// Makes the account's key. It becomes an account at an authority with the first order there.
+/// Makes the account's key. The first order at an authority registers an account for this key there.
 fn make_account() -> Certified {
     match KeyPair::generate() {
         Ok(key) => Certified::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) },
@@ -72,7 +72,7 @@ fn not_now(why: &str) -> Certified {
     Certified::NotNow { why: why.into(), wait_ms: None }
 }
 
-/// An authority that knows our account.
+/// A session with an authority at which our account is registered.
 struct Session {
     account: Account,
     authority: String,
@@ -103,10 +103,11 @@ impl Session {
         Ok(Certified::Ordered { authority: self.authority.clone(), url: order.url().to_owned(), key })
     }
 
-    /// Does what the order needs next. Without `key`, this ends when the order can be finalized; with it, when there is a certificate.
+    /// Does what the order needs next. Without `key`, the work is done when the order is ready to be finalized. With `key`, it is done when
+    /// the certificate is issued.
     fn go_on(&self, name: &str, url: &str, key: Option<&SecretValue>, proof: Option<&Proof>) -> Result<Certified, Certified> {
         let failed = |error| match self.failed(error) {
-            // The order is not over if the authority only wants fewer requests. A new one would cost more.
+            // Keep the order if the authority only asks for fewer requests. A new order would cost even more requests.
             Certified::Refused { why, wait_ms: Some(wait_ms) } => Certified::NotNow { why, wait_ms: Some(wait_ms) },
             other => other,
         };
@@ -114,7 +115,7 @@ impl Session {
         let mut until = Instant::now() + PATIENCE;
         loop {
             let status = order.state().status;
-            // The authority has looked at the DNS records.
+            // The authority has checked the DNS records, so they can be removed.
             if let Some(proof) = proof.filter(|_| status != OrderStatus::Pending && key.is_none()) {
                 block_on(proof.remove(&mut order));
             }
@@ -122,7 +123,7 @@ impl Session {
                 (OrderStatus::Invalid, _) => return Ok(Certified::Refused { why: self.reason(&mut order), wait_ms: None }),
                 (OrderStatus::Pending, _) => {
                     match proof {
-                        // New DNS records may take a minute. After that, the authority needs its own time.
+                        // Setting the DNS records may take a minute. Restart the time limit, so that the authority has time to check them.
                         Some(proof) if block_on(proof.give(&mut order)).map_err(failed)?.map_err(|why| not_now(&why))? => {
                             until = Instant::now() + PATIENCE;
                         }
@@ -170,7 +171,7 @@ impl Session {
     }
 }
 
-/// Tells the authority to ask for the answers to its challenges. Every node that serves public names gives them.
+/// Tells the authority that it can now check its HTTP challenges. Every node that serves public names can answer them.
 async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {

@@ -1,4 +1,4 @@
-//! Proves to an authority by DNS records that a name is the cluster's (dns-01, RFC 8555, 8.4).
+//! Uses DNS records to prove to an authority that the cluster controls a name (dns-01, RFC 8555, 8.4).
 
 use crate::{
     drivers::dns::{self, Evaluate},
@@ -12,7 +12,8 @@ pub struct Proof<'a> {
     /// The name of the record.
     record: String,
     evaluate: Evaluate<'a>,
-    /// The texts of the records that are set. An authority may call a challenge pending until it has looked at its record.
+    /// The texts of the records that are already set. A challenge may stay pending until the authority has checked its record, so its
+    /// status does not show whether the record is set.
     given: RefCell<Vec<String>>,
 }
 
@@ -48,7 +49,7 @@ impl<'a> Proof<'a> {
         Ok(Ok(self.given.borrow().len() > before))
     }
 
-    /// Removes the records. If that fails, they stay, which harms nobody.
+    /// Removes the records. If that fails, the records stay, which is harmless.
     pub async fn remove(&self, order: &mut Order) {
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {

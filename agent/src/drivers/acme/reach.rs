@@ -1,7 +1,7 @@
 //! Finds out whether a name leads to this cluster, by the same request that a certificate authority makes (http-01, RFC 8555, 8.3).
 //!
-//! This costs nothing at the authority, which allows only a few failures an hour. And it can name the address that is wrong: often it is a
-//! forgotten AAAA record.
+//! An authority allows only a few failures an hour, and this check does not count against that limit. The check also reports which address
+//! is wrong. Often the cause is a forgotten AAAA record.
 
 use crate::drivers::pki;
 use std::{
@@ -26,11 +26,11 @@ pub struct Trouble {
     pub is_silent: bool,
 }
 
-/// Sends a challenge with a random token to every address of the name. Each node of the cluster can answer it, because it needs only the
-/// thumbprint for that.
+/// Sends a challenge with a random token to every address of the name. Any node of the cluster can answer the challenge, because the answer
+/// needs only the thumbprint.
 ///
 /// # Errors
-/// The first address without the right answer, and the DNS record to correct.
+/// An address does not give the right answer. The error names the first such address, and the DNS record to correct.
 pub fn leads_here(name: &str, thumbprint: &str) -> Result<(), Trouble> {
     let found = (name, PORT).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default();
     check(name, found, PORT, thumbprint)
@@ -60,7 +60,7 @@ fn ask(address: SocketAddr, name: &str, token: &str) -> io::Result<String> {
     stream.set_read_timeout(Some(PATIENCE))?;
     stream.set_write_timeout(Some(PATIENCE))?;
     let path = format!("/.well-known/acme-challenge/{token}");
-    // The answer to a request of HTTP/1.0 has no chunks (RFC 9112, 6.1), so its end is the end of the body.
+    // Use HTTP/1.0: its responses are never chunked (RFC 9112, 6.1), so the response ends with the last byte of the body.
     stream.write_all(format!("GET {path} HTTP/1.0\r\nHost: {name}\r\nUser-Agent: disco\r\n\r\n").as_bytes())?;
     let mut answer = Vec::new();
     stream.take(ANSWER_BYTES_MAX).read_to_end(&mut answer)?;
@@ -76,8 +76,8 @@ mod tests {
         thread,
     };
 
-    /// A web server for one request, which answers with the request's token and this thumbprint. As a proxy may do, it sends chunks to a
-    /// caller who understands them.
+    /// A web server for one request, which answers with the request's token and this thumbprint. Like some proxies, it uses chunked
+    /// encoding if the client supports it.
     fn server(thumbprint: &'static str) -> u16 {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).expect("loopback has free ports");
         let port = listener.local_addr().expect("it is bound").port();

@@ -22,7 +22,7 @@ use proto::v1;
 use std::{io, sync::Arc};
 use tonic::{Status, Streaming};
 
-/// The backup file, in pieces. `index`: it must contain this log entry.
+/// The backup file, in pieces. `index`: a log entry that the backup must include.
 ///
 /// # Errors
 /// This node is behind, or the cluster has no passphrase.

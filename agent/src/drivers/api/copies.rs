@@ -43,12 +43,12 @@ pub type Outputs = Replies<v1::VolumeOutput>;
 /// The messages after the first one: for an import, the pieces of an archive and then `end`; for a copy, messages of the other node.
 pub(super) type Pieces = Receiver<v1::VolumeInput>;
 
-/// The work of the node with the volume, and of the node that keeps the copies, in `VolumeAsk.work`.
+/// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
 /// How many messages may wait. Each has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
-/// How often a node that has nothing to say shows that it is still there, and when the leader gives it up.
+/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader gives up.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the command `backup.before` may take.
@@ -78,7 +78,7 @@ pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> 
     Ok(with_signs(if ask.work == KEEP { keep(api, Box::new(folder), pieces) } else { copy(api, ask, pieces).await? }))
 }
 
-/// Adds an empty message whenever there was none for a while.
+/// Adds an empty keepalive message whenever the stream has been idle for `SIGN_EVERY`.
 fn with_signs(outputs: Outputs) -> Outputs {
     let sign = async_io::Timer::after(SIGN_EVERY);
     Box::pin(stream::unfold((outputs, sign), |(mut outputs, mut sign)| async move {
@@ -95,7 +95,7 @@ fn with_signs(outputs: Outputs) -> Outputs {
 /// The password with which a person opens a repository with `restic`. Only managers can derive it.
 ///
 /// # Errors
-/// There is no such repository, or this node is no manager any more.
+/// There is no such repository, or this node is no longer a manager.
 pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Status> {
     let answer = api.replica.ask(Principal::Admin, Request::CopiesSecret(repository)).await;
     let Answer::CopiesSecret(secret) = answer else { return Err(into_status(answer)) };
@@ -144,7 +144,7 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
         }
     };
     api.peers.spawner().0.spawn(pass).detach();
-    // It ends when the leader has closed the stream.
+    // `keeper::serve` returns when the leader has closed the stream.
     drop(helpers::unblock(move || keeper::serve(&mut *files, &asked, &answers)));
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
@@ -169,7 +169,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
         let child = child?;
         match child.read_message().await {
             Ok(Some(piece)) => match codec::decode(&piece) {
-                // The runner has started no process. No message of the process has this form.
+                // The runner refused to start the process. No message from the process itself decodes as `Refused`.
                 Ok(VolumeAnswer::Refused(why)) => Some((Err(refuse("invalid", why)), None)),
                 _ => Some((Ok(output(piece)), Some(child))),
             },
@@ -181,7 +181,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
 
 /// One of the two nodes, as the leader sees it.
 struct Side {
-    /// For messages.
+    /// The name of this side in error messages.
     what: &'static str,
     input: Sender<v1::VolumeInput>,
     outputs: Outputs,
@@ -220,7 +220,7 @@ impl Side {
         send.or(late).await
     }
 
-    /// The next message of the node; empty: it is still there.
+    /// The node's next message. An empty message is a keepalive.
     async fn next(&mut self) -> Result<Vec<u8>, Status> {
         let next = self.outputs.next().await;
         self.heard = Instant::now();
@@ -251,9 +251,9 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
     done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
 }
 
-/// Waits as long as `bytes` take at `rate` bytes a second. `free_at`: when the bytes before them had passed.
+/// Waits as long as `bytes` take at `rate` bytes a second. `free_at`: when the wait for the previous bytes ended.
 async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
-    // Timers are late, so the transfer may catch up a little.
+    // Timers fire late, so let the transfer make up for at most 50 ms of delay.
     let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
     *free_at = earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
     async_io::Timer::at(*free_at).await;
@@ -281,7 +281,8 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
-                    // A hijacked node must not keep its copy due for ever.
+                    // Do not accept a time before that of the order. With an old time, a hijacked node could keep its next copy due for
+                    // ever.
                     return Ok(match (outcome, order.fill_from.is_some()) {
                         (CopyOutcome::Copied(copy), false) => {
                             CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
@@ -300,7 +301,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                 } else {
                     holder.send(piece).await?
                 }
-                // While this waited, nothing was read from either node.
+                // This loop read from neither node while it waited above, so that time must not count as silence.
                 (keeper.heard, holder.heard) = (Instant::now(), Instant::now());
             }
             Some((_, Err(status))) => return Err(status),

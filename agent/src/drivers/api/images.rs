@@ -93,7 +93,7 @@ async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Re
     Ok(chunks)
 }
 
-/// A worker must not ask other nodes for the caller: it knows only managers, and these ask for themselves.
+/// Only a manager asks other nodes on the caller's behalf. A worker knows only the managers, and they do their own asking.
 fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
     !asked.only_here && api.authorizer.is_manager(api.node)
 }

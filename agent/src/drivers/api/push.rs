@@ -1,7 +1,7 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
-//! The archive arrives at one manager, and the other managers copy the image from it. Only then the image's name enters the replicated
-//! state. So an image with a name survives the loss of a node, unless no other manager could copy it.
+//! The archive arrives at one manager, and the other managers copy the image from it. Only after that does the image's name enter the
+//! replicated state. So an image with a name survives the loss of a node, unless no other manager could copy it.
 
 use super::{Api, authorizer::denied, tasks::logs::Replies};
 use crate::{
@@ -35,7 +35,7 @@ use std::{
 };
 use tonic::{Status, Streaming};
 
-/// Time limit for the next part of the archive. Other images wait until this one has arrived.
+/// Time limit for the next part of the archive. A stalled upload would block other pushes, because only one image is received at a time.
 const PIECE_WAIT: Duration = Duration::from_secs(60);
 /// How long a manager that copies the image may report no progress.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -53,7 +53,7 @@ struct Push {
 }
 
 /// # Errors
-/// This node is no manager, the name is malformed, or the caller may not push this image. All other errors end the stream.
+/// This node is not a manager, the name is malformed, or the caller may not push this image. All other errors end the stream.
 pub(super) async fn push(
     api: &Arc<Api>,
     principal: Principal,

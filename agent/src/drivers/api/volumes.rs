@@ -34,7 +34,7 @@ type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
 const AHEAD: usize = 4;
 const LOOK: &str = "look";
 const FILL: &str = "fill";
-/// Like `FILL`, but the new volume takes the place of one with its name.
+/// Like `FILL`, but the new volume replaces an existing volume with the same name.
 const REPLACE: &str = "replace";
 const PASSWORD: &str = "password";
 const DELETE: &str = "delete";
@@ -92,8 +92,8 @@ pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) 
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Deletes the data of a volume that was given up, or a repository with copies if there is no name. Reports the result to the replica as
-/// `VolumeDeleted`.
+/// Deletes the data of a volume that was given up. If `name` is `None`, deletes a repository of copies instead. Reports the result to the
+/// replica as `VolumeDeleted`.
 pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String>, number: u64) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -129,7 +129,7 @@ fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Pieces {
     pieces
 }
 
-/// For a request without further messages.
+/// An empty, closed channel, for a request without further messages.
 fn nothing() -> Pieces {
     async_channel::bounded(1).1
 }

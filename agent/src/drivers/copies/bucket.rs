@@ -1,7 +1,8 @@
 //! The files of a repository in S3.
 //!
-//! The leader talks to the storage, and not the copying process: that one runs as root, and with the bucket's key a hijacked worker could
-//! delete the copies of all volumes. A file waits on the leader's disk until the storage has it, so that an upload can be repeated.
+//! Only the leader talks to the storage. The copying process does not, because it runs as root, and because a hijacked worker with the
+//! bucket's key could delete the copies of all volumes. A file waits on the leader's disk until the storage has it, so that an upload can
+//! be repeated.
 
 use super::keeper::Store;
 use crate::model::{backup, copies::BucketAccess};
@@ -15,7 +16,7 @@ use std::{
     path::PathBuf,
 };
 
-/// Pages of one list, and the files of one folder that are in memory together.
+/// The maximum number of pages in one listing, and of files from one folder that are held in memory at once.
 const PAGES_MAX: usize = 10_000;
 const FILES_MAX: usize = 20_000;
 
@@ -30,7 +31,7 @@ impl BucketFiles {
     /// `spool`: a folder for files that wait for their upload.
     ///
     /// # Errors
-    /// The secret is no key.
+    /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no folder after the bucket.
     pub fn new(BucketAccess { folder, key }: &BucketAccess, spool: PathBuf) -> io::Result<BucketFiles> {
         let wrong = || io::Error::other(format!("the secret `{}` must be ACCESS_KEY_ID:SECRET_ACCESS_KEY", folder.key));
         let (id, secret) = key.as_login().ok_or_else(wrong)?;
@@ -39,7 +40,7 @@ impl BucketFiles {
         Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
     }
 
-    /// Deletes the repository. Objects with other names than those of a repository stay.
+    /// Deletes the repository. Keeps objects whose names are not valid file names of a repository.
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached.
@@ -50,13 +51,13 @@ impl BucketFiles {
     /// Stores the cluster's own backup in this folder, in place of the one before.
     ///
     /// # Errors
-    /// The storage refuses, or cannot be reached. Then it keeps the backup before.
+    /// The storage refuses, or cannot be reached. The previous backup then stays in place.
     pub fn put_backup(&self, mut content: &[u8]) -> io::Result<()> {
         let (file, digest) = self.spooled(&mut content)?;
         self.s3.put(&format!("{}{}", self.prefix, backup::FILE), &file, &digest)
     }
 
-    /// A file without a name that has this content, and its SHA-256.
+    /// Writes the content to an unnamed temporary file. Returns the file and its SHA-256.
     fn spooled(&self, content: &mut dyn Read) -> io::Result<(File, String)> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.spool)?;
         let (mut file, mut digest, mut piece) = (tempfile::tempfile_in(&self.spool)?, Context::new(&SHA256), vec![0; 32 << 10]);
@@ -92,7 +93,7 @@ fn too_many() -> io::Error {
 }
 
 impl Store for BucketFiles {
-    /// The name of each other file is the digest of its content, so `put` cannot change it.
+    /// Only `config` needs protection. Every other file is named after the digest of its content, so `put` cannot change it.
     fn protects(&mut self, name: &str) -> io::Result<bool> {
         match (name == "config").then(|| self.get(name, 0, 1)) {
             Some(Ok(_)) => Ok(true),

@@ -36,7 +36,7 @@ use std::{
 const FOLDER: &str = "data";
 /// A larger first copy needs a person's consent: it takes long, and the network between the nodes may cost money.
 const UNASKED_BYTES_MAX: u64 = 10 << 30;
-/// Files in one folder of a repository.
+/// The maximum number of files in one folder of a repository.
 const FILES_MAX: u64 = 100_000;
 /// Copies must not slow down services. With a much lower priority, a copy would never end on a node whose processors are always busy.
 const NICE: i32 = 5;
@@ -61,7 +61,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
         true => CopyOutcome::Full(why),
         false => CopyOutcome::Failed(why),
     });
-    // The last message may have to wait behind data.
+    // Release the lock first: sending the last message may block until earlier data has been read.
     files.lock = None;
     if send(&mut files.stream, &FromChild::Over(outcome)).is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -80,7 +80,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     let size = order.size.filter(|_| order.fill_from.is_some());
     let path = &sized::enter(path, size).map_err(|error| error.to_string())?;
     if let Some(snapshot) = &order.fill_from {
-        // If the leader did not get the answer, it asks again.
+        // The volume may be filled already: the leader repeats its order if it did not get the answer.
         if !path.exists() {
             fill(path, files, &secret, snapshot, order.is_move).map_err(|why| sized::with_size(why, size))?;
         }
@@ -98,7 +98,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         if on {
             paused_at = Some(began.elapsed());
         }
-        // The services wait for this process now. Only root may raise a priority again.
+        // Run at normal priority while the services are paused, because they wait for this process. Ignore errors: only root may raise its
+        // priority again.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
@@ -125,7 +126,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     }))
 }
 
-/// Refuses to begin a repository that would crowd its keeper, and the first copy of a large volume if no person has asked for it.
+/// Checks the first copy into a repository. Fails if the volume needs more than half of the keeper's free space. Also fails if the volume
+/// is large, has never been copied, and no person has asked for the copy.
 fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
     let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
@@ -137,7 +139,7 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     Err(why)
 }
 
-/// Why a repository must not begin, and whether the reason is that its keeper has only `room` bytes.
+/// Returns why a new repository is refused, and whether the reason is a lack of space. `room`: the keeper's free bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
     if data.bytes > room / 2 {
@@ -151,7 +153,7 @@ fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Opt
 fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool) -> Result<(), String> {
     let new = beside(path, "new");
     let cannot = |error: io::Error| format!("cannot write the volume: {error}");
-    // An earlier process may have ended early.
+    // Delete what an interrupted process may have left behind.
     layers::delete(&new).and_then(|()| fs::create_dir(&new)).map_err(cannot)?;
     let filled = new.join(FOLDER);
     let snapshot = if snapshot == LATEST { LATEST.to_owned() } else { whole_id(files, snapshot)? };
@@ -169,7 +171,7 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
     sync().map_err(cannot)
 }
 
-/// The cluster keeps only the beginning of the ids of earlier snapshots.
+/// Finds a snapshot's full id. For earlier snapshots, the cluster keeps only a prefix of the id.
 fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
     let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
@@ -246,7 +248,7 @@ impl Files {
     }
 }
 
-/// The other node must not fill the memory of this process, which runs as root.
+/// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
 fn check_length(length: u64, max: u64) -> io::Result<()> {
     if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sends too much")) } else { Ok(()) }
 }
@@ -259,7 +261,7 @@ impl Place for Files {
             let mut piece = vec![0; left.min(PIECE_BYTES as u64) as usize];
             if let Err(error) = content.read_exact(&mut piece) {
                 self.ask(FileAsk::Data(Vec::new()))?;
-                // The answer is that the file is incomplete.
+                // Discard the keeper's answer, which only says that the file is incomplete.
                 let _ = self.next();
                 return Err(error);
             }

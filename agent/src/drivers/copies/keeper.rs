@@ -1,4 +1,5 @@
-//! The files of repositories on this node: `copies/NUMBER` in the data dir. Their content is encrypted with a key that this node need not have.
+//! The files of repositories on this node: `copies/NUMBER` in the data dir. Their content is encrypted, and this node does not need the
+//! key.
 
 use super::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
 use crate::{drivers::room, model::codec};
@@ -16,9 +17,9 @@ pub fn folder_of(copies: &Path, repository: u64) -> PathBuf {
     copies.join(repository.to_string())
 }
 
-/// Where a keeper has the files of a repository.
+/// The storage that holds the files of a repository: a local folder or a bucket.
 pub trait Store: Place {
-    /// Whether this file exists, and `put` could change it.
+    /// Whether `put` must be skipped, because this file exists and `put` could change its content.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -76,7 +77,7 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
                 (_, 0..=GET_BYTES_MAX) => has_room(files, length).and_then(|()| files.put(&name, length, &mut content)),
                 _ => Err(io::Error::new(ErrorKind::InvalidInput, format!("a file of {length} bytes is too large"))),
             };
-            // The sender learns of the failure only when it has sent everything.
+            // Discard any unread data: the sender reads the answer only after it has sent the whole file.
             let rest = io::copy(&mut content, &mut io::sink());
             stored.and(rest.map(drop))
         }

@@ -20,7 +20,7 @@ pub struct ChildOrder {
     /// The repository's password is derived from these 32 bytes.
     #[n(1)]
     pub secret: SecretValue,
-    /// The time now, in milliseconds since 1970: the clock of the node may be wrong.
+    /// The current time, in milliseconds since 1970. The leader sends it because the node's own clock may be wrong.
     #[n(2)]
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume.
@@ -35,7 +35,7 @@ pub struct ChildOrder {
     /// The volume has no copy yet in any repository.
     #[n(6)]
     pub is_first: bool,
-    /// The work belongs to a move.
+    /// This work is a step in moving the volume to another node.
     #[n(7)]
     pub is_move: bool,
     /// See `Backup`.
@@ -43,7 +43,7 @@ pub struct ChildOrder {
     pub pause_ms: u64,
     #[n(9)]
     pub skip: Vec<String>,
-    /// The most bytes that a volume may take which is filled.
+    /// The size limit in bytes of the volume to fill.
     #[n(18)]
     pub size: Option<u64>,
 }
@@ -77,10 +77,10 @@ pub enum FromChild {
     Over(#[n(0)] CopyOutcome),
 }
 
-/// What a repository's files are needed for. The names are those of `disco_copies::Place`.
+/// A request about a repository's files. The operations are named after the methods of `disco_copies::Place`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FileAsk {
-    /// Store a file. Its content follows as `Data`, and then the answer `Done`.
+    /// Store a file. Its content follows in `Data` messages. The answer is `Done`.
     #[n(0)]
     Put {
         #[n(0)]
@@ -88,7 +88,7 @@ pub enum FileAsk {
         #[n(1)]
         length: u64,
     },
-    /// No bytes: the rest of the file does not follow, and the answer is `Failed`.
+    /// A piece of the file. An empty piece aborts the upload, and the answer is `Failed`.
     #[n(1)]
     Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
     /// Read a part of a file. The answer is `Data`, any number of times, and then `Done`.

@@ -25,7 +25,7 @@ pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
     }
 }
 
-/// Adds a text record, and waits until the provider's servers know it; or removes it. Blocks its thread.
+/// If `is_wanted`, adds a TXT record and waits until the provider's servers have it. Otherwise removes the record. Blocks its thread.
 ///
 /// # Errors
 /// Why this failed, as text for people.

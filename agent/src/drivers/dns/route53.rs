@@ -1,7 +1,8 @@
 //! DNS records in Amazon's Route 53.
 //!
-//! Beside the addresses of a name, the cluster sets a text record that has its id and a digest of these addresses. So it knows which
-//! addresses are its own, and never changes those that somebody else has set, also not if they have replaced its own.
+//! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the cluster's id and a digest of these addresses.
+//! The marker shows which addresses the cluster has set itself. The cluster never changes other addresses, even if they have replaced its
+//! own.
 
 use crate::model::{
     codec,
@@ -14,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long others may keep an address. A lost node gets visitors for this long.
+/// How long resolvers may cache an address. So visitors may still be sent to a lost node for this long.
 const TTL_SECS: u32 = 30;
 /// How long to wait until all servers of Route 53 know a text. This usually takes some seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
@@ -28,7 +29,7 @@ pub fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Re
     };
     let mut known = client.record_sets(&zone, name).map_err(shown)?;
     known.retain(|set| ["A", "AAAA", "CNAME"].contains(&set.kind.as_str()));
-    // A name with `*` has a marker of its own, because it can belong to another cluster than the name without it.
+    // A wildcard name has its own marker, because `*.example.org` and `example.org` can belong to different clusters.
     let marker_name = name.strip_prefix("*.").map_or_else(|| format!("_disco.{name}"), |rest| format!("_disco-any.{rest}"));
     let marker_of = |sets: &[RecordSet]| RecordSet {
         name: marker_name.clone(),
@@ -77,7 +78,8 @@ fn digest(sets: &[RecordSet]) -> String {
     format!("{:016x}", codec::fingerprint(values.join(" ").as_bytes()))
 }
 
-/// Adds one text to those that the name has, or removes it: others may ask for certificates of the same name.
+/// Adds one value to the name's TXT record, or removes that value. Keeps the other values, because other clients may be requesting
+/// certificates for the same name.
 pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), String> {
     let client = client(access)?;
     let zone = zone_of(&client, name)?.ok_or(NO_ZONE)?;
@@ -118,7 +120,7 @@ fn client(access: &DnsAccess) -> Result<Client, String> {
     builder.build().map_err(shown)
 }
 
-/// The zone with the longest name that ends this name.
+/// The hosted zone whose name is the longest suffix of `name`.
 fn zone_of(client: &Client, name: &str) -> Result<Option<String>, String> {
     let mut rest = name.strip_prefix("*.").unwrap_or(name);
     while rest.contains('.') {
@@ -130,7 +132,7 @@ fn zone_of(client: &Client, name: &str) -> Result<Option<String>, String> {
     Ok(None)
 }
 
-/// As a zone file has a text.
+/// Puts the text in quotes, as a zone file does.
 fn quoted(text: &str) -> String {
     format!("\"{text}\"")
 }

@@ -3,8 +3,8 @@
 //! `blobs/HEX` is complete and has this SHA-256. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this blob
 //! continues the file. `records/HEX` is the record of the image whose index or manifest has this digest. So the daemon need not read JSON.
 //!
-//! This module does not wait until the disk has stored the data. So a power cut can damage the newest files. Their readers notice it by the
-//! digests, and fetch them again.
+//! This module does not wait until the disk has stored the data. So a power cut can damage the newest files. Readers detect the damage by
+//! checking the digest, and the file is fetched again.
 
 use super::{
     manifest::Blob,
@@ -65,7 +65,7 @@ impl Store {
         plain_file::read(&self.path(digest), bytes_max as u64).ok().filter(|bytes| digest_of(bytes) == *digest)
     }
 
-    /// Deletes a blob if its bytes have another digest than its name says.
+    /// Deletes a blob if its content does not match its digest. Returns whether it was deleted.
     ///
     /// # Errors
     /// It cannot be read or deleted.
@@ -184,8 +184,8 @@ impl Store {
         self.record(digest).filter(|record| record.layers.iter().chain(&record.documents).all(|blob| self.has(blob)))
     }
 
-    /// Deletes everything that none of these images needs. Keeps what arrived within the last hour: a process may still be fetching an
-    /// image, or a person may declare its service later. Returns the unpacked layers of all images that are left.
+    /// Deletes everything except what these images need. Keeps what arrived within the last hour: a process may still be fetching an image,
+    /// or a person may be about to declare a service that uses it. Returns the unpacked layers of all images that are left.
     ///
     /// # Errors
     /// Some files cannot be deleted.
@@ -208,7 +208,7 @@ impl Store {
         }
         for entry in fs::read_dir(&self.blobs)? {
             let entry = entry?;
-            // A part of a blob has a name with an extension.
+            // Ignore the extension: an incomplete blob is named `HEX.part`.
             let name = entry.path().file_stem().map(|name| name.to_string_lossy().into_owned()).unwrap_or_default();
             if !blobs.contains(&name) && !is_new(&entry) {
                 fs::remove_file(entry.path())?;
@@ -269,7 +269,7 @@ impl Part {
         Ok(())
     }
 
-    /// Gives the blob its final name. `false`: its bytes have another digest, so it begins again.
+    /// Gives the blob its final name. `false`: the content does not match the digest, so it was discarded and must be fetched again.
     ///
     /// # Errors
     /// The file cannot be written.

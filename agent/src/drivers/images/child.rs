@@ -23,7 +23,7 @@ pub struct FetchChild {
     _child: Running,
 }
 
-/// Kills the process when it is dropped, also if the caller has given up before the process has started.
+/// Dropping this value kills the process. This works even if the caller gave up before the process had started.
 struct Running(Option<Child>);
 
 impl FetchChild {
@@ -43,7 +43,7 @@ impl FetchChild {
         Ok(FetchChild { socket, _child: child })
     }
 
-    /// The child's next message. Do not drop the future before it is done, except to drop the whole value.
+    /// The child's next message. Cancel the future only if you also drop the `FetchChild`.
     ///
     /// # Errors
     /// The child has ended early.

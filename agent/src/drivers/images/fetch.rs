@@ -1,7 +1,7 @@
 //! The hidden command `discod __fetch`: does one task of the daemon with images, and then ends.
 //!
-//! TLS and JSON need memory that the daemon would keep. Descriptor 3 is a socket, on which the daemon sends one order. When the daemon
-//! ends, this process ends too, and the next one continues its downloads.
+//! This is a separate process because TLS and JSON need memory that the daemon would not release afterwards. Descriptor 3 is a socket, on
+//! which the daemon sends one order. When the daemon ends, this process ends too, and the next one continues its downloads.
 
 use super::{
     archive,
@@ -59,7 +59,8 @@ pub fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// The daemon sends nothing more. So the next read returns when the daemon has ended, or wants this process to end.
+/// Starts a thread that ends this process when the daemon closes the socket. The daemon sends nothing after the order, so a read returns
+/// only when the daemon has ended, or wants this process to end.
 fn end_with_the_daemon(socket: &UnixStream) -> io::Result<()> {
     let mut socket = socket.try_clone()?;
     let watch = move || {
@@ -128,7 +129,7 @@ impl Job {
         }
     }
 
-    /// Tries until it succeeds or the patience ends.
+    /// Repeats `attempt` until it succeeds, fails permanently, or `self.patience` has passed.
     fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, String> {
         let mut patience = Patience::new(self.patience);
         loop {
@@ -225,7 +226,7 @@ impl Job {
         }
     }
 
-    /// Fetches what is missing of a blob. `None`: all of it is here.
+    /// Fetches what is missing of a blob. `None`: the blob is complete.
     fn copy(&self, registry: &Registry, digest: Digest, part: &mut Part) -> Result<Option<Failure>, String> {
         if part.left() == 0 {
             return Ok(None);

@@ -44,7 +44,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
-    // The child watches the free space of the node's disk through this file. A folder would lead it to the other volumes.
+    // The child watches the free space of the node's disk through this file. It must not get a descriptor of a folder, which would give it
+    // access to the other volumes.
     let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
     let path = &sized::enter(volume, size)?;
     let new = beside(path, "new");

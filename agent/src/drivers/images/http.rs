@@ -1,7 +1,7 @@
 //! HTTP requests to registries, and to the servers that they redirect to.
 //!
 //! Registries often keep their blobs elsewhere and redirect there. These servers refuse a request that has an `Authorization` header for
-//! the registry, so we send it only to the server that it is for.
+//! the registry, so we drop that header when a redirect leads to another server.
 
 use super::name::is_loopback;
 use std::{
@@ -58,12 +58,12 @@ pub struct Http {
     public: Agent,
     /// Where the certificates of further authorities may be.
     authorities: Vec<PathBuf>,
-    /// Trusts the further authorities that are installed on this machine or named in the settings. `None`: there are none. Made only when a
-    /// server is not trusted otherwise, because it takes memory.
+    /// Trusts the further authorities that are installed on this machine or named in the settings. `None`: there are none. This agent takes
+    /// memory, so it is created only when `public` rejects a server's certificate.
     private: OnceLock<Option<Agent>>,
     /// Hosts that need `private`.
     private_hosts: Mutex<BTreeSet<String>>,
-    /// The registry is on this machine. Only then, requests without encryption are possible.
+    /// The registry is on this machine. Unencrypted requests are allowed only in this case.
     is_local: bool,
 }
 
@@ -155,7 +155,7 @@ impl Http {
 fn agent(roots: RootCerts, is_local: bool) -> Agent {
     let tls = TlsConfig::builder().root_certs(roots).build();
     let config = Agent::config_builder().tls_config(tls).user_agent("disco").http_status_as_error(false);
-    // We follow redirects ourselves, because each server may need the other agent.
+    // We follow redirects ourselves, because one server may need the agent `public` and the next one `private`.
     let config = config.max_redirects(0).max_redirects_will_error(false).https_only(!is_local);
     let config = config.proxy(if is_local { None } else { Proxy::try_from_env() });
     let config = config.timeout_connect(Some(CONNECT_MAX)).timeout_per_read(Some(SILENCE_MAX)).timeout_per_write(Some(SILENCE_MAX));
@@ -178,7 +178,7 @@ fn redirect(response: &Response<Body>, from: &Uri) -> Option<Uri> {
         return None;
     }
     let to = text(response.headers(), header::LOCATION)?;
-    // RFC 3986, section 4.2: the target may leave out its first parts.
+    // RFC 3986, section 4.2: the target may omit the scheme, or the scheme and the host.
     let (scheme, host) = (from.scheme_str()?, from.authority()?);
     match () {
         () if to.starts_with("//") => format!("{scheme}:{to}").parse().ok(),

@@ -71,10 +71,10 @@ use std::{
     time::Duration,
 };
 
-/// How long to try again while a registry does not answer. A person waits for `resolve`.
+/// How long to try again while a registry does not answer. The limit for `resolve` is shorter, because a person waits for the result.
 const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
-/// How often a caller that waits for another one's download hears about its progress.
+/// How often to report progress to a caller that waits for another caller's download.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Where the images are, and how to reach registries.
@@ -203,8 +203,8 @@ impl Images {
         helpers::unblock(move || store.complete(&digest)).await
     }
 
-    /// Deletes what neither these images nor pushed ones need, except what has come within the last hour. If the runner's socket is given,
-    /// deletes unpacked layers too.
+    /// Deletes unused files. Keeps what these images and the pushed images need, and everything that arrived within the last hour. If the
+    /// runner's socket is given, deletes unpacked layers too.
     ///
     /// # Errors
     /// Some files cannot be deleted.
@@ -264,8 +264,8 @@ impl Images {
         done
     }
 
-    /// Takes an image from an archive: that of `docker save` or `podman save`, or an OCI layout, also if it is compressed. `archive` is a
-    /// file, a pipe or a socket. `name`: which image, if there are several. Returns the image's digest.
+    /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
+    /// is a file, a pipe or a socket. `name`: which image, if there are several. Returns the image's digest.
     pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, String> {
         match self.child_with(Duration::ZERO, Work::Import { name }, archive.into(), |_| {}).await? {
             Report::Resolved(digest) => Ok(digest),

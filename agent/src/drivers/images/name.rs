@@ -39,7 +39,7 @@ impl ImageName {
     }
 }
 
-/// Whether a host is this machine, with or without a port.
+/// Whether `host` names this machine. It may include a port.
 pub fn is_loopback(host: &str) -> bool {
     let name = match host.rsplit_once(':') {
         Some((name, port)) if port.bytes().all(|byte| byte.is_ascii_digit()) => name,

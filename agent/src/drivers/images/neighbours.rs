@@ -24,7 +24,7 @@ use std::{
 
 /// How long the nodes may take to say whether they have an image. The start of a task waits at most this long for nodes that are gone.
 const ASKED_WITHIN: Duration = Duration::from_millis(700);
-/// The same if they have to ask other nodes first.
+/// Like `ASKED_WITHIN`, for nodes that may have to ask other nodes first.
 const LOOKED_WITHIN: Duration = Duration::from_millis(1_500);
 /// How long a node may send nothing.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
@@ -49,7 +49,7 @@ impl Neighbours {
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
-    /// The first of these nodes that can give the image, and its documents. Asks all at the same time.
+    /// Asks all these nodes at the same time. Returns the first node that can provide the image, and the image's documents.
     pub async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
@@ -60,7 +60,7 @@ impl Neighbours {
                 }
             })
         };
-        // Dropping these at the end of this function cancels those that wait for an answer.
+        // When this function returns, it drops these async tasks, which cancels the unanswered requests.
         let _asking: Vec<smol::Task<()>> = nodes.iter().map(ask).collect();
         drop(sender);
         let mut none = ImageDocuments::default();

@@ -22,7 +22,7 @@ pub struct Login {
 }
 
 impl Login {
-    /// `None`: the secret is no login.
+    /// `None`: the secret does not have the form of a login.
     pub fn of(secret: &SecretValue) -> Option<Login> {
         let (user, password) = secret.as_login()?;
         Some(Login { user: user.to_owned(), password: password.to_owned() })

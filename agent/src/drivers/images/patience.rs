@@ -1,7 +1,7 @@
 //! How long to try again when the network fails.
 //!
-//! The time counts from the first failure after the last progress. So a large layer arrives over a bad connection too, however often it
-//! breaks.
+//! The time counts from the first failure after the last progress. So a large layer eventually arrives even if the connection breaks again
+//! and again.
 
 use super::http::Failure;
 use std::time::{Duration, Instant};

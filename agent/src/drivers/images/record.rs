@@ -29,7 +29,8 @@ pub enum Document {
 }
 
 impl ImageRecord {
-    /// Reads what describes an image. `digest`: that of its index or manifest. `read` must return documents that have the wanted digest.
+    /// Reads what describes an image. `digest`: the digest of the image's index or manifest. `read` must return documents that have the
+    /// wanted digest.
     ///
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.

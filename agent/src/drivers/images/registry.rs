@@ -84,7 +84,8 @@ impl Registry {
         if json.len() as u64 > most { Err(Failure::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
     }
 
-    /// A blob without its first `from` bytes. Also returns how many bytes were really left out: either all of them or none.
+    /// A blob without its first `from` bytes. Also returns how many bytes were really skipped: `from`, or 0 if the registry ignored the
+    /// range.
     ///
     /// # Errors
     /// The registry does not give it.
@@ -205,7 +206,7 @@ fn read(response: &mut Response<Body>, most: u64) -> io::Result<Vec<u8>> {
     loop {
         match body.read(&mut buffer)? {
             0 => return Ok(bytes),
-            // A server may send one byte after the other, for ever.
+            // Limit the total time: a server could send single bytes slowly for ever.
             _ if begun.elapsed() > SMALL_ANSWER_MAX => return Err(ErrorKind::TimedOut.into()),
             length => bytes.extend(&buffer[..length]),
         }

@@ -1,7 +1,7 @@
 //! Reads tar archives: the format of POSIX.1-2017 ("pax"), the older "ustar", and GNU's long names.
 //!
-//! An archive may be hostile. Names and attributes of a file are bounded, and everything else is only passed on. We do not use the
-//! crate `tar`, because a "long name" of zeros, which gzip makes tiny, takes as much memory as it claims.
+//! An archive may be hostile. So the size of a file's names and attributes is limited, and everything else is streamed. We do not use the
+//! crate `tar`, because it reads a "long name" of any size into memory, and gzip makes a huge name of zeros tiny.
 
 use crate::model::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
@@ -181,7 +181,7 @@ fn sparse() -> io::Error {
 fn read_header(header: &[u8; BLOCK]) -> Entry {
     let small = |field: &[u8]| number(field).unwrap_or_default() as u32;
     let mut path = text(&header[..100]);
-    // GNU has other fields there.
+    // Only ustar has a path prefix at offset 345. GNU's format uses these bytes for other fields.
     if &header[257..263] == b"ustar\0" && header[345] != 0 {
         path = [text(&header[345..500]), path].join(&b'/');
     }

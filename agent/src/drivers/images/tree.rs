@@ -1,7 +1,7 @@
 //! Writes the files of one layer into a folder that overlayfs can use as a layer, or the files of a volume.
 //!
-//! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`,
-//! absolute links and links to links lead to no other place, also if they change meanwhile.
+//! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`, absolute links
+//! and chains of links cannot lead out of the folder, even if they change meanwhile.
 //!
 //! A file named `.wh.x` hides `x` of the layers below, and `.wh..wh..opq` everything in its folder (OCI image specification, "Whiteouts").
 //! For overlayfs, the first is a character device with the numbers 0 and 0, and the second an attribute of the folder.
@@ -28,7 +28,7 @@ pub const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MA
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const PIECE: usize = 64 * 1024;
 
-/// Receives folders that need something which this process may not do or cannot know.
+/// A callback for folders that this process cannot finish itself, because it lacks the rights or cannot see the layers below.
 pub type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
 
 /// What must be done with a folder of the layer. The bytes are its path.
@@ -37,7 +37,7 @@ pub enum Mark {
     /// It hides everything in the folder of the same name in the layers below.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// The archive has files in it, but does not describe it.
+    /// The archive has files in this folder, but no entry for the folder itself.
     #[n(1)]
     Undescribed(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
 }
@@ -52,8 +52,8 @@ pub struct Tree<'a> {
     report: Report<'a>,
     /// The folder of the last entry: most entries have the same one as the entry before.
     last: Option<(Vec<u8>, OwnedFd)>,
-    /// The mode and time that each folder gets at the end: until then, this process must be able to write into it, and new files change its
-    /// time. `None`: the archive has not described the folder yet.
+    /// The final mode and time of each folder. They are set last, because this process must be able to write into the folder, and each new
+    /// file changes the folder's time. `None`: the archive has not described the folder yet.
     folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
 }
 
@@ -70,7 +70,7 @@ impl<'a> Tree<'a> {
     /// Writes all files of an archive, and reads `from` to its end.
     ///
     /// # Errors
-    /// The archive is damaged, wants something that no layer may have, or the file cannot be written.
+    /// The archive is damaged or has an entry that is not allowed, or a file cannot be written.
     pub fn fill(mut self, from: impl Read) -> io::Result<()> {
         let mut tar = Tar::new(from);
         let mut buffer = vec![0; PIECE];
@@ -189,13 +189,13 @@ impl<'a> Tree<'a> {
                 fs::chmodat(&parent, *name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
                 self.describe_name(&parent, name, entry)?;
             }
-            // Containers get a /dev of their own, and devices work nowhere else.
+            // Skip device files: containers get their own /dev, and devices do not work outside it.
             Kind::Device => {}
         }
         Ok(())
     }
 
-    /// Hides `hidden` of the layers below, but not what this layer itself has there.
+    /// Hides the entry `hidden` in the layers below. An entry with that name in this layer stays visible.
     fn hide(&mut self, parent: &OwnedFd, before: &[&[u8]], hidden: &[u8]) -> io::Result<()> {
         // Other files whose names begin with `.wh..wh.` are metadata of the file system AUFS.
         if hidden.starts_with(b".wh.") {

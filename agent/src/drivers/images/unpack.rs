@@ -75,7 +75,7 @@ enum Message {
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
-    // Only root can give files to other users.
+    // Only root can change the owners of files, so an ordinary user becomes root in a user namespace.
     let entered = if syscall::effective_uid() == 0 { Ok(()) } else { user_namespace::become_root() };
     let (answer, unsynced) = match entered.and_then(|()| Layer::parse(arguments)?.unpack(&daemon)) {
         Ok(unsynced) => (LayerAnswer::Unpacked, unsynced),
@@ -83,7 +83,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
         Err(error) => (LayerAnswer::Refused(error.to_string()), None),
     };
     let sent = send(&mut daemon, &answer);
-    // Containers can use the layer before it is on the disk.
+    // Sync only after the answer is sent: containers can use the layer before it is durable.
     if let Some(unsynced) = unsynced
         && let Err(error) = unsynced.sync()
     {
@@ -115,7 +115,7 @@ impl Layer {
     /// `None`: the layer was there already.
     ///
     /// # Errors
-    /// The layer is not there afterwards. The error is text for people.
+    /// The layer could not be unpacked. The error is text for people.
     fn unpack(&self, from: &UnixStream) -> io::Result<Option<Unsynced>> {
         let Some(unfinished) = self.claim()? else { return Ok(None) };
         let too_little = TooLittle::of(&self.folder, &self.digest);
@@ -265,7 +265,7 @@ pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
     File::open("/")
 }
 
-/// Leaves this process only the layer's folder as the root of its file system, and only the capabilities that it needs.
+/// Makes `folder` the root of this process's file system, and drops all capabilities that the process does not need.
 fn confine(folder: &Path) -> io::Result<()> {
     syscall::leave_namespaces()?;
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
@@ -303,7 +303,7 @@ impl Read for Exactly<'_> {
     fn read(&mut self, into: &mut [u8]) -> io::Result<usize> {
         let room = into.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
         if room == 0 {
-            // Reading 0 bytes would wait for further ones.
+            // Return at once: a read from the socket would wait for more data, even with an empty buffer.
             return Ok(0);
         }
         match self.from.read(&mut into[..room])? {

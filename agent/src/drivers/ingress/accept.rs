@@ -27,7 +27,7 @@ use std::{
 };
 
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long a visitor may take until the end of a request's header lines, including the silence before them.
+/// Time limit for receiving a request's headers. It includes the idle time before the request.
 const HEAD: Duration = Duration::from_secs(30);
 /// How long to wait after accept(2) has failed, for example because there are no free file descriptors.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -66,7 +66,7 @@ pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Opti
 }
 
 async fn serve(shared: Arc<Shared>, stream: Async<TcpStream>, visitor: Arc<Visitor>, leave: Receiver<()>, tls: Option<TlsAcceptor>) {
-    // Only the speed suffers without this.
+    // Ignore errors: this option only improves speed.
     let _ = stream.get_ref().set_nodelay(true);
     // Without keepalive, the quiet WebSocket of a visitor who has lost the network would keep its place for ever.
     let _ = sockopt::set_socket_keepalive(&stream, true);
@@ -97,7 +97,7 @@ async fn serve_http1(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
     let mut connection = pin!(connection);
     if must_leave(async { drop(connection.as_mut().await) }, &leave).await {
         connection.as_mut().graceful_shutdown();
-        // hyper also waits for the rest of header lines that have begun to arrive, which `until_idle` does not.
+        // hyper would keep waiting for a request whose headers have only partly arrived. `until_idle` ends the wait in that case.
         or(async { drop(connection.await) }, visitor.until_idle()).await;
     }
 }

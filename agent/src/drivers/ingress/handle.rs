@@ -81,7 +81,7 @@ impl Ingress {
         lock(&self.facts).clone()
     }
 
-    /// Requests of visitors that the process remembers. None if it does not run, or if it is of an older release.
+    /// Requests of visitors that the process remembers. The batch is empty if the process does not run, or runs an older release.
     pub async fn requests(&self, wanted: Wanted) -> Batch {
         self.ask(Message::Requests(wanted)).await.unwrap_or_default()
     }
@@ -129,7 +129,7 @@ impl Supervisor {
         }
     }
 
-    /// Keeps the facts for people. Logs each problem once, when it begins.
+    /// Stores the facts, so that they can be shown to people. Logs each problem once, when it begins.
     fn learn(&self, facts: Facts) {
         let mut known = lock(&self.facts);
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
@@ -148,7 +148,7 @@ impl Supervisor {
         helpers::unblock(move || start("/proc/self/exe".as_ref(), &folder)).await
     }
 
-    /// Gives the process each new table and what it lacks, until it ends or nothing is public any more.
+    /// Sends the process each new table and any sockets that it lacks. Returns when the process ends or no service is public any more.
     async fn talk(&mut self) -> io::Result<()> {
         let stream = match connect(&self.place).await {
             Ok(stream) => stream,
@@ -192,7 +192,7 @@ impl Supervisor {
         wire::send(&mut &*stream, &Message::Look).await?;
         let seen: Seen = wire::receive(&mut &*stream).await?.ok_or(ErrorKind::UnexpectedEof)?;
         let (mut again, mut facts) = (None, Facts { http: seen.http, https: seen.https, problem: None });
-        // Without a certificate, the process could answer no visitor at the port for HTTPS.
+        // Open the HTTPS port only if there is a certificate. Without one, every handshake would fail.
         for (secure, is_wanted) in [(false, true), (true, !self.table.certificates.is_empty())] {
             let known = if secure { &mut facts.https } else { &mut facts.http };
             if known.is_some() || !is_wanted {

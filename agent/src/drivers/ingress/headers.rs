@@ -11,8 +11,8 @@ use std::net::IpAddr;
 /// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` also removes the headers that `Connection` names.
 const OF_ONE_CONNECTION: [&str; 8] =
     ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade", "expect"];
-/// Only this process may set these, but `proxy` accepts `X-Forwarded-Proto: https` from visitors. Many frameworks read `X_Real_IP` as
-/// `X-Real-IP`, so both forms are removed.
+/// Only this process may set these headers, so a visitor's values are removed. As an exception, `proxy` accepts `X-Forwarded-Proto: https`
+/// from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
 const OURS: [&str; 6] = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
 
 /// The host that a request names.
@@ -69,7 +69,7 @@ pub fn clean(headers: &mut HeaderMap) {
     }
 }
 
-/// Turns the request into one of HTTP/1.1, with headers that tell the task about the visitor.
+/// Converts the request to HTTP/1.1, and adds headers that tell the task about the visitor.
 pub fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool) {
     clean(&mut parts.headers);
     let is_ours = |name: &&HeaderName| OURS.contains(&name.as_str().replace('_', "-").as_str());

@@ -37,7 +37,7 @@ impl Links {
         *self.stream() = Some(stream.clone());
         let _ = self.lost.1.try_recv();
         let watch = async move {
-            // The other process sends nothing here, so this waits for its end.
+            // `discod links` sends nothing on this connection, so the read returns only when the connection closes.
             let _ = (&*stream).read(&mut [0]).await;
             let mut known = links.stream();
             if known.as_ref().is_some_and(|known| Arc::ptr_eq(known, &stream)) {

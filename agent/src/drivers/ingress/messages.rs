@@ -12,7 +12,7 @@ pub enum Message {
     /// A connection to the process `discod links` follows (`drivers::descriptor`).
     #[n(1)]
     Links,
-    /// A socket follows, at which visitors arrive. `secure`: they speak TLS.
+    /// A listening socket for visitors follows. `secure`: it is the socket for HTTPS.
     #[n(2)]
     Listener {
         #[n(0)]

@@ -1,4 +1,4 @@
-//! Opens the ports for visitors, for the process `discod ingress`, which has no right to do so.
+//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the right to open them.
 
 use crate::drivers::{
     links::{self, Place},
@@ -11,16 +11,17 @@ use std::{
     ops::Range,
 };
 
-/// The usual port, and others that an ordinary user may open. Few programs use these. So common ports, like 8080, stay free for the
-/// services on a person's own machine.
+/// The standard port, and a range of fallback ports that an ordinary user may open. The fallback ports are rarely used ones, so that common
+/// ports like 8080 stay free for the services on a person's own machine.
 type Ports = (u16, Range<u16>);
 const HTTP: Ports = (80, 8880..8900);
 const HTTPS: Ports = (443, 8843..8863);
 
-/// Opens the port for HTTP or HTTPS. On a person's own machine it may be another one than usual: no name leads there anyway.
+/// Opens the port for HTTP or HTTPS. On a person's own machine, this may use a fallback port, because no public name points to that machine
+/// anyway.
 ///
 /// # Errors
-/// The text says which port cannot be opened, and what has it.
+/// The text says which port cannot be opened, and which program uses it.
 pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
@@ -39,12 +40,12 @@ pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     Err(io::Error::other(format!("cannot open port {usual}: {failure}")))
 }
 
-/// All addresses of the machine, or only the one to which browsers resolve `localhost` if the node is only for the person at this machine.
-/// Several such nodes share the machine, so their ports differ.
+/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, to which
+/// browsers resolve `localhost`. Several such nodes can share a machine, so each gets a different port.
 fn addresses(host: &str) -> Vec<IpAddr> {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(host) if host.is_loopback() => vec![Ipv4Addr::LOCALHOST.into()],
-        // The first one includes IPv4. The kernel may have no IPv6.
+        // The IPv6 address also accepts IPv4 connections. The IPv4 address is a fallback for a kernel without IPv6.
         _ => vec![Ipv6Addr::UNSPECIFIED.into(), Ipv4Addr::UNSPECIFIED.into()],
     }
 }

@@ -63,7 +63,7 @@ impl Prepared {
         }
         if syscall::effective_uid() == 0 {
             match syscall::become_user(USER_INGRESS) {
-                // The root of a user namespace is an ordinary user of the machine.
+                // In a user namespace, that user may not exist. This is harmless: root there is an ordinary user of the machine.
                 Err(error) if error.kind() == ErrorKind::InvalidInput => {}
                 done => done?,
             }
@@ -150,8 +150,8 @@ async fn accept_daemon(shared: Arc<Shared>, sockets: Arc<VisitorSockets>, listen
 /// Serves one connection of the daemon. It ends when this process needs something from the daemon: then the daemon connects again, and asks
 /// what is missing.
 async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: Async<UnixStream>) -> io::Result<()> {
-    // The daemon also asks questions, on connections of their own. Only the other one must end when the links are lost, so the first
-    // message is received without regard to them.
+    // Only the daemon's main connection must end when the connection to `discod links` is lost. Queries (`Requests`, `Counts`) arrive as
+    // the first message on separate connections, so do not watch for that loss until after the first message.
     let mut received = wire::receive(&mut &stream).await?;
     while let Some(message) = received {
         match message {

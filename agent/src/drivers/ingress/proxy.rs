@@ -61,7 +61,7 @@ impl Front {
         Ok(answer)
     }
 
-    /// `running`: is set as soon as it is clear for which service the request is.
+    /// Sets `running` as soon as the request's service is known.
     async fn pass(&self, mut request: Request<Incoming>, running: &mut Option<Running>) -> Result<Response<Reply>, Refusal> {
         let counted = self.visitor.begin();
         // If the connection changed to HTTP/2, the service would get later requests without any check here.
@@ -121,7 +121,7 @@ impl Front {
         Ok(response.map(|body| Reply::Answer { body, held: Some((lease, counted)) }))
     }
 
-    /// Answers the challenge of a certificate authority. Any node can do this, whichever has ordered the certificate.
+    /// Answers the challenge of a certificate authority. Any node can do this, not only the node that ordered the certificate.
     fn challenge(&self, table: &Table, path: &str) -> Option<Response<Reply>> {
         let token = path.strip_prefix(CHALLENGE).filter(|_| self.secure.is_none() && !table.thumbprint.is_empty())?;
         let is_token = |byte: u8| byte.is_ascii_alphanumeric() || byte == b'-' || byte == b'_';
@@ -174,7 +174,8 @@ impl Front {
     }
 }
 
-/// Whether a server that resolves the path may leave the folder in which it begins. Some decode it first, and some ignore what follows `;`.
+/// Whether a server could find a `..` segment in the path, and so leave the public folder. Some servers decode the path first, and some
+/// ignore what follows `;`.
 fn leads_up(path: &str) -> bool {
     let path = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/").replace('\\', "/");
     path.split('/').any(|part| part.split(';').next() == Some(".."))

@@ -53,7 +53,7 @@ impl Body for Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        // hyper does not ask for the end of a body whose length it knows.
+        // If hyper knows the body's length, it stops polling before `poll_frame` returns `None`. So give the connection back here.
         if let Reply::Answer { body, held } = self
             && body.is_end_stream()
             && let Some((lease, _request)) = held.take()

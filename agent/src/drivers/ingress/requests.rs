@@ -20,7 +20,7 @@ use std::{
 
 /// How many requests one message has.
 const BATCH: usize = 64;
-/// The standard methods are shorter.
+/// Longer method names are cut off. All standard methods fit.
 const METHOD_CHARS_MAX: usize = 16;
 
 /// A request that has its answer.
@@ -96,12 +96,13 @@ pub struct Requests(Mutex<Known>);
 #[derive(Default)]
 struct Known {
     services: BTreeMap<String, OfService>,
-    /// The requests in all lists `newest`.
+    /// The total number of requests in the `newest` lists of all services.
     kept: usize,
 }
 
 struct OfService {
-    /// The number before the first request. It is higher than all numbers from before the service was public, or of an earlier process.
+    /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that the service had in an earlier process, or
+    /// when it was last public.
     begin: u64,
     requests: u64,
     errors: u64,
@@ -131,7 +132,8 @@ impl Requests {
         let count = service.newest.iter().filter(is_wanted).count();
         let skipped = if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
         let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).cloned().collect();
-        // The daemon may have asked an earlier process before. For a single task, it is not known whether the forgotten requests were its own.
+        // Count no missed requests in two cases: `wanted.after` comes from an earlier process, or the daemon asks about a single task. It
+        // is not known which task the forgotten requests belonged to.
         let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
         Batch { requests, missed, has_more: count - skipped > BATCH }
@@ -146,7 +148,7 @@ impl Requests {
         } else {
             known.kept += 1;
         }
-        // A service never has more than a thousand requests in a millisecond.
+        // Basing `begin` on the clock keeps the numbers rising: a service never gets more than a thousand requests in a millisecond.
         let new = || OfService { begin: wall_ms() * 1_000, requests: 0, errors: 0, newest: VecDeque::new() };
         let of_service = known.services.entry(service.to_owned()).or_insert_with(new);
         of_service.requests += 1;
@@ -160,7 +162,7 @@ impl Requests {
     }
 }
 
-/// A request on its way. Dropping this value notes it, so it is also noted if the visitor leaves before the answer.
+/// A request in progress. Dropping this value records the request, so it is recorded even if the visitor leaves before the answer.
 pub struct Running {
     requests: Arc<Requests>,
     route: Arc<Route>,

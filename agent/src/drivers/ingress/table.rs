@@ -1,5 +1,5 @@
-//! The table that the process follows, in the form that requests need. A new table replaces the old one at once, and open connections stay
-//! open.
+//! The process's routes and certificates, indexed for looking up requests. A new table replaces the old one at once, and open connections
+//! stay open.
 
 use crate::model::{
     ingress::{IngressTable, Route, ServedCertificate},
@@ -129,7 +129,8 @@ impl fmt::Debug for Live {
     }
 }
 
-/// Without a name, or for one that has no certificate, the handshake ends with an alert: it shows no certificate of another name.
+/// If the client sends no server name, or a name without a certificate, the handshake ends with an alert. So the client never sees a
+/// certificate for a different name.
 impl ResolvesServerCert for Live {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()

@@ -31,7 +31,7 @@ use std::{
 };
 
 const KEPT_FOR: Duration = Duration::from_millis(1_500);
-/// How long a connection may need to be ready for the next request after the end of an answer.
+/// How long to wait for a kept connection to become ready for the next request.
 const SETTLE: Duration = Duration::from_millis(20);
 /// A request waits this long for a task, for example while the only one restarts.
 const PATIENCE: Duration = Duration::from_secs(5);
@@ -51,7 +51,7 @@ pub struct Tasks {
 struct Known {
     /// Where the search for the least busy task begins.
     turn: usize,
-    /// Requests that tasks work on.
+    /// The number of requests in progress at each task.
     busy: BTreeMap<TaskNumber, usize>,
     kept: BTreeMap<Target, Vec<(Instant, SendRequest<Outgoing>)>>,
 }
@@ -88,7 +88,7 @@ impl Tasks {
         Arc::new(Tasks { links, spawner, known: Mutex::default() })
     }
 
-    /// Closes connections that were not used for long. Returns whether others are left.
+    /// Closes connections that have been idle for `KEPT_FOR`. Returns whether any kept connections remain.
     pub fn close_unused(&self) -> bool {
         let mut known = self.known();
         known.kept.retain(|_, kept| {
@@ -157,7 +157,7 @@ impl Tasks {
             Visited::Direct { task } | Visited::Relayed { task } => task,
             Visited::Refused(why) => return Err(io::Error::new(ErrorKind::ConnectionRefused, why)),
         };
-        // This also limits the header lines of an answer. Node.js accepts no more either.
+        // The buffer size also limits the size of an answer's headers. Node.js does not accept larger headers either.
         let (sender, connection) =
             Builder::new().max_buf_size(ANSWER_PIECE_BYTES).handshake(HyperIo(stream)).await.map_err(io::Error::other)?;
         let running = async move {

@@ -34,7 +34,7 @@ pub struct Visitor {
     number: u64,
     pub address: IpAddr,
     requests: AtomicU32,
-    /// Since when it has no request, in milliseconds after the start of the process.
+    /// When the connection became idle, in milliseconds after the start of the process.
     idle_since: AtomicU64,
     leave: Sender<()>,
 }
@@ -51,7 +51,7 @@ impl Visitors {
         self.open().all.len()
     }
 
-    /// Counts a new connection. When the second value receives a message, the connection must close as soon as it has no request. `None`:
+    /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request. `None`:
     /// there are too many connections, in all or from this address.
     pub fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
         let address = address.to_canonical();

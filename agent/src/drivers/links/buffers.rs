@@ -38,7 +38,8 @@ impl Buffers {
         let count = unless_blocked(splice(from, None, &writer, None, PIECE, SpliceFlags::NONBLOCK))?;
         if count == 0 {
             self.pipe = Some((reader, writer));
-            // splice(2) also stops at urgent data. Only read(2) passes it, and tells an end from a wait.
+            // splice(2) also stops at urgent data. Only read(2) gets past such data, and distinguishes the end of the stream from "no data
+            // yet".
             let count = from.read(&mut self.plain[..PIECE])?;
             return (count > 0).then(|| write_now(to, &self.plain[..count])).transpose();
         }

@@ -52,7 +52,8 @@ pub struct Carrier {
     tls: RefCell<Tls>,
     /// The beginning of a record whose rest has not arrived yet.
     begun: RefCell<Vec<u8>>,
-    /// Messages may have come with the end of the handshake. They are in `begun`, or rustls has them already.
+    /// Set until the first `receive`, which must not wait for the socket: messages may have arrived with the end of the handshake. They are
+    /// in `begun`, or rustls has them already.
     is_unread: Cell<bool>,
     /// Encrypted bytes that the socket did not take yet.
     unsent: RefCell<Vec<u8>>,
@@ -76,7 +77,7 @@ impl Carrier {
     /// Connects to the process on another node. `address`: the node's port.
     ///
     /// # Errors
-    /// The node cannot be reached, is another one, or its release is too old for links.
+    /// The node cannot be reached, a different node answers, or the node's release is too old for links.
     pub async fn connect(keys: &Keys, node: NodeId, address: &str) -> io::Result<Carrier> {
         let socket = dial(address).await?;
         (&socket).write_all(&[LINK_GREETING]).await?;
@@ -103,7 +104,7 @@ impl Carrier {
     /// Answers the process of another node, which has sent its greeting.
     ///
     /// # Errors
-    /// The other side is no node of this cluster.
+    /// The other side is not a node of this cluster.
     pub async fn accept(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _stranger = keys.admit(socket.get_ref().peer_addr()?.ip()).ok_or(ErrorKind::ConnectionRefused)?;
         // Wait for data first: a connection that sends nothing must not block the handshakes of others.
@@ -147,7 +148,7 @@ impl Carrier {
     /// Ends TLS, and returns the connection for another use.
     ///
     /// # Errors
-    /// The other side has sent something that nothing has read.
+    /// The carrier still holds unread data from the other side.
     pub fn into_socket(self) -> io::Result<Async<TcpStream>> {
         let is_read = self.begun.borrow().is_empty() && self.waiting.borrow().is_empty();
         if is_read { Ok(self.socket) } else { Err(ErrorKind::InvalidData.into()) }
@@ -269,7 +270,7 @@ impl Carrier {
         self.waiting.borrow_mut().pop_front()
     }
 
-    /// Waits for the next message. Callers use this while the carrier has no connection.
+    /// Waits for the next message. Callers use this while the carrier is not carrying a link's connection.
     ///
     /// # Errors
     /// As [`Carrier::receive`].
@@ -332,7 +333,7 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
                 (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })
             }
-            // A server may already send data before it has checked the client's certificate.
+            // rustls lets a server send data before it has checked the client's certificate. So read on until the handshake has ended.
             Tls::Server(tls) => {
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
                 (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })
@@ -391,7 +392,7 @@ fn append(to: &mut Vec<u8>, mut encode: impl FnMut(&mut [u8]) -> Result<usize, E
     Ok(())
 }
 
-/// Returns whether the message is encrypted. Otherwise call it again.
+/// Encrypts the message into `sealed`. `false`: TLS had other work to do first, so call this function again.
 fn seal<Data>(status: UnbufferedStatus<'_, '_, Data>, message: &[u8], sealed: &mut [u8], length: &mut usize) -> io::Result<bool> {
     match status.state.map_err(io::Error::other)? {
         ConnectionState::WriteTraffic(mut traffic) => {

@@ -24,7 +24,7 @@ use std::{
 
 /// How long to look for a task that answers.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// How much later than this node another one may learn about a new task. A worker asks for news each second.
+/// Another node may learn about a new task up to this much later than this node. A worker asks for news each second.
 const TABLES_DIFFER: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(100);
 /// Send keepalive packets after this idle time. The kernel forgets a redirected connection after five days without packets
@@ -47,7 +47,7 @@ pub async fn serve(shared: Rc<Shared>, caller: Async<TcpStream>, service: &str, 
         }
     };
     if served.is_err() {
-        // The caller must not take a broken connection for a complete answer.
+        // Close with a TCP reset, so that the caller does not mistake a broken connection for a complete answer.
         let _ = sockopt::set_socket_linger(&caller, Some(Duration::ZERO));
     }
 }
@@ -71,8 +71,8 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     relayed
 }
 
-/// Tries one task after the other, beginning with `wanted`. No byte of the caller has moved yet, so the caller does not notice a task that
-/// fails. Also returns the task that was reached. There is none if the service is outside the cluster.
+/// Tries one task after the other, beginning with `wanted`. None of the caller's data has been forwarded yet, so the caller does not notice
+/// a failed attempt. Also returns the task that was reached. There is none if the service is outside the cluster.
 ///
 /// # Errors
 /// No task has accepted the connection.
@@ -127,7 +127,7 @@ pub async fn connect_upstream(
     }
 }
 
-/// Each connection begins with the next task, so that the tasks get equal numbers.
+/// Rotates the list (round robin), so that all tasks get the same number of connections.
 fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize) -> Vec<&Endpoint> {
     if !endpoints.is_empty() {
         let first = turn % endpoints.len();
@@ -136,7 +136,8 @@ fn in_order(mut endpoints: Vec<&Endpoint>, turn: usize) -> Vec<&Endpoint> {
     endpoints
 }
 
-/// Removes and returns the task to try next. Tasks on nodes that have just failed come last, also if the node failed for this connection.
+/// Removes and returns the task to try next. Tasks on nodes that have just failed come last. This includes nodes that failed during an
+/// earlier attempt for this connection.
 fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_avoided: impl Fn(NodeId) -> bool) -> Option<&'a Endpoint> {
     let next = (0..left.len()).min_by_key(|place| (is_avoided(left[*place].node), Some(left[*place].task) != wanted))?;
     Some(left.remove(next))
@@ -144,7 +145,7 @@ fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_av
 
 /// `has_choice`: a task on another node can take the connection.
 async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
-    // Kept carriers may have broken since. Then a new one shows whether the node is reachable.
+    // A kept carrier may have broken while it was idle. If none works, a new carrier shows whether the node is reachable.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
             Ok(()) => return Ok(carrier),
@@ -164,7 +165,7 @@ async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_cho
 }
 
 /// # Errors
-/// `ConnectionRefused`: the other node has answered, and its text says why there is no connection.
+/// `ConnectionRefused`: the other node has refused the connection, and the error's text gives its reason.
 async fn ask(shared: &Shared, carrier: &Carrier, open: &Open) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Open, &codec::encode(open)).await?;
     let answer = within(OPENED, carrier.next(&shared.buffers)).await;

@@ -27,7 +27,8 @@ use std::{
     time::Duration,
 };
 
-/// How long to keep an unused carrier. The process at the other end closes it earlier, so it never sends a request on a closed carrier.
+/// How long to keep an unused carrier. The other node's time limit is shorter, so that node never sends a request on a carrier that this
+/// node has closed.
 const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 
 /// Serves one process of another node until it closes its carrier.
@@ -47,7 +48,7 @@ pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<(
     }
 }
 
-/// Connects the other node to tasks of this one, until it closes the carrier. `message`: its first one.
+/// Connects the other node to tasks of this one, until it closes the carrier. `message`: the first message that arrived on the carrier.
 ///
 /// # Errors
 /// As [`serve`].
@@ -116,7 +117,8 @@ pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     }
 }
 
-/// Connects to a node that has a loopback address, as those of the provider `local` have. The kernel would choose 127.0.0.1 as the source.
+/// Connects to a loopback address, and uses the same address as the source. Otherwise the kernel would choose 127.0.0.1. Nodes of the
+/// provider `local` have such addresses.
 async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }

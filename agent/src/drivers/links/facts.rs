@@ -34,7 +34,7 @@ pub struct LinkFacts {
     pub tasks: u32,
     #[n(7)]
     pub ports: Vec<u16>,
-    /// For how many milliseconds each connection has failed. `None`: the newest one has reached a task.
+    /// For how many milliseconds all new connections have been failing. `None`: the latest connection reached a task.
     #[n(8)]
     pub failing_ms: Option<u64>,
 }

@@ -171,7 +171,7 @@ async fn talk(place: &Place, tables: &Receiver<LinkTable>, table: &mut LinkTable
         }
         wire::send(&mut &stream, &Message::Table(Box::new(place.setting(table.clone())))).await?;
         let next = async { tables.recv().await.ok() };
-        // The process sends nothing on this connection, so this waits for its end.
+        // The process sends nothing on this connection, so the read returns only when the connection closes.
         let ended = async {
             let _ = (&stream).read(&mut [0]).await;
             None

@@ -2,8 +2,8 @@
 //! joins the two connections.
 //!
 //! The caller asks for the other node (`Through`). The third node takes a carrier that the other node has offered, and announces the change
-//! on it (`Join`). When both ends know, they begin TLS with each other on the joined connection. So the third node copies bytes that it
-//! cannot read, and the called node checks the caller as always.
+//! on it (`Join`). When both ends have been told, they begin TLS with each other on the joined connection. So the third node copies bytes
+//! that it cannot read, and the called node checks the caller as always.
 
 use super::{
     carrier::{Carrier, OPENED, within},
@@ -31,7 +31,8 @@ pub async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result
     }
 }
 
-/// On the third node: joins the caller's connection with one of the wanted node, until both have ended. `wanted`: the content of `Through`.
+/// On the third node: copies bytes between the caller's connection and a connection from the wanted node, until both have ended. `wanted`:
+/// the content of `Through`.
 ///
 /// # Errors
 /// The caller's connection is broken.
@@ -62,7 +63,7 @@ async fn take(shared: &Shared, node: NodeId) -> io::Result<Carrier> {
             carrier.tell(&shared.buffers, Kind::Join, &[]).await?;
             within(OPENED, carrier.next(&shared.buffers)).await
         };
-        // A kept carrier may have broken since.
+        // A kept carrier may have broken while it was idle. Then try the next carrier.
         if let Ok((Kind::Opened, _)) = announced.await {
             return Ok(carrier);
         }

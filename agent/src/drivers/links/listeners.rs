@@ -1,4 +1,5 @@
-//! The sockets at which links and public ports begin. They follow the table: a link has only ports on which a task can be reached.
+//! The sockets at which links and public ports begin. They follow the table: a link listens only on the ports at which a task of its target
+//! can be reached.
 
 use super::{entry, runner, shared::Shared};
 use crate::{
@@ -98,7 +99,7 @@ impl Listeners {
                 let mut open = BTreeMap::new();
                 let opened = open_on_node(shared, task, &mut open, &wanted).await;
                 self.tasks.insert(task, Opened::NodeNetwork(open, ending));
-                // The end of the connection lets the task's program start.
+                // Closing the connection to the runner lets the task's program start.
                 drop(asked);
                 opened
             }
@@ -164,8 +165,8 @@ async fn publish(shared: &Rc<Shared>, port: &PublishedPort, host: &str) -> io::R
     Ok(shared.executor.spawn(accept_all(shared.clone(), socket, String::new(), port.target.clone(), port.port)))
 }
 
-/// A public port is open at all IPv4 addresses of the machine, and at its IPv6 addresses too if `host` is one. Several nodes with loopback
-/// addresses share a machine, so their ports are only at their own addresses.
+/// A public port is open at all IPv4 addresses of the machine, and also at its IPv6 addresses if `host` is an IPv6 address. A node with a
+/// loopback address listens only at that address, because several such nodes share a machine.
 fn public_address(host: &str) -> IpAddr {
     match host.trim_matches(['[', ']']).parse() {
         Ok(host) if IpAddr::is_loopback(&host) => host,
@@ -186,7 +187,8 @@ async fn listen(shared: &Shared, address: SocketAddr) -> io::Result<Async<TcpLis
     }
 }
 
-/// Accepts connections until the task's first process has ended. The socket would otherwise keep the network of the ended task.
+/// Accepts connections until the task's first process has ended. Then closes the socket, which would otherwise keep the task's network
+/// namespace alive.
 async fn accept_redirected(shared: Rc<Shared>, socket: OwnedFd, task: TaskNumber, process: Async<ProcessHandle>) {
     let Ok(listener) = Async::new(TcpListener::from(socket)) else { return };
     let accept = async {

@@ -20,7 +20,8 @@ pub enum Message {
     Visits,
 }
 
-/// Asks for a connection to a task of a public service. The socket for the answer comes before it (`descriptor::send_with`).
+/// Asks for a connection to a task of a public service. The socket for the answer is sent just before this message
+/// (`descriptor::send_with`).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Visit {
     /// The full name of the service.
@@ -79,9 +80,9 @@ pub enum Kind {
     Opened = 3,
     /// The reason why there is no connection, as text for people.
     Refused = 4,
-    /// The sender cannot be called. So the other side may open connections on this carrier, although it has not made it.
+    /// The sender cannot be called. So the receiver may open connections on this carrier, although the sender created the carrier.
     Offer = 5,
-    /// A [`NodeId`] follows. The sender wants to reach this node, which cannot be called, over the receiver.
+    /// A [`NodeId`] follows. That node cannot be called, so the sender wants to reach it through the receiver.
     Through = 6,
     /// From now on, the connection leads to another node. Both begin TLS anew, so the node between them cannot read the data.
     Join = 7,

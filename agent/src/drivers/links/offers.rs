@@ -1,7 +1,7 @@
 //! Lets other nodes connect to the tasks of a node that they cannot call, for example because it is behind a router.
 //!
-//! This node connects to them instead, and offers the carrier. The other node keeps it, like one that it has used before, and opens the
-//! next connection on it. Then this node offers another carrier.
+//! This node connects to them instead, and offers the carrier. The other node adds the carrier to its unused carriers, and opens its next
+//! connection on it. Then this node offers another carrier.
 
 use super::{
     carrier::{Carrier, OPENED, within},
@@ -20,7 +20,7 @@ use std::{
 
 /// The wait after a failure.
 const AGAIN: Duration = Duration::from_secs(1);
-/// The other node closes an unused carrier a little later than this.
+/// An unused offer is replaced after this time, shortly before the other node would close the carrier.
 const RENEWED: Duration = KEPT_FOR.saturating_sub(Duration::from_secs(10));
 
 /// The async tasks that offer carriers, one for each node and address.

@@ -142,7 +142,7 @@ async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> 
             }
             Message::Carrier => {
                 let socket = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
-                // Free a file descriptor: the connection itself needs two.
+                // Close the daemon's connection to save a file descriptor: the link's connection needs two of its own.
                 drop(stream);
                 if let Err(error) = exit::serve(shared.clone(), socket).await {
                     log::debug!("a connection from another node ended: {error}");

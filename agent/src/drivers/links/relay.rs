@@ -46,7 +46,7 @@ async fn copy(buffers: &RefCell<Buffers>, from: &Async<TcpStream>, to: &Async<Tc
     end(to)
 }
 
-/// Copies until both sides have ended. Then the carrier can have another connection.
+/// Copies until both sides have ended. The carrier can then be reused for another connection.
 ///
 /// # Errors
 /// The socket or the carrier is broken.

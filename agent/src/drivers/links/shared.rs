@@ -68,14 +68,14 @@ impl Shared {
         }
     }
 
-    /// Lets the listeners follow the table again.
+    /// Wakes the loop that updates the listeners from the table.
     pub fn has_changed(&self) {
-        // If the channel is full, an earlier change is still to be handled, and then this one is too.
+        // If the channel is full, a wake-up is already pending, and it covers this change too.
         let _ = self.changed.try_send(());
     }
 
-    /// Follows a new table. Public ports that are not in it are closed at once: the runner may need them for a task that starts now, and
-    /// answers no questions of this process meanwhile.
+    /// Follows a new table. Closes public ports that are not in it at once, without waiting for the listeners. The runner may need these
+    /// ports for a task that is starting, and it does not answer this process's requests meanwhile.
     pub fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
         *self.setting.borrow_mut() = Rc::new(setting);
@@ -90,7 +90,7 @@ impl Shared {
     pub fn take_kept(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let mut kept = self.kept.borrow_mut();
         let (carrier, since) = kept.get_mut(&node)?.pop()?;
-        // The other process closes it a little later than this.
+        // Do not use an older carrier: the other node closes it shortly after `KEPT_FOR`.
         (since.elapsed() < KEPT_FOR).then_some(carrier)
     }
 
@@ -125,7 +125,7 @@ impl Shared {
         self.keep(carrier.node, Rc::new(carrier));
     }
 
-    /// Whether this node need not call the other one, because that one offers carriers.
+    /// Whether `node` has recently offered a carrier. If so, this node does not need to call it.
     pub fn gets_offers(&self, node: NodeId) -> bool {
         self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
     }
@@ -161,8 +161,8 @@ pub struct Counted {
 }
 
 impl Counted {
-    /// `None`: there is no room for the connection. `is_foreign`: it belongs to a visitor, or joins two other nodes. Such connections get at
-    /// most half of the room, so that they cannot block the links of services.
+    /// `None`: there is no room for the connection. `is_foreign`: it belongs to a visitor, or joins two other nodes. Such connections get
+    /// at most half of the room, so that they cannot block the links of services.
     pub fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
         let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
         (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {

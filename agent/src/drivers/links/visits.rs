@@ -44,14 +44,15 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     // The block keeps `?` from leaving this function before the connection is counted as closed.
     let relayed = async {
         match upstream {
-            // The other process talks to the task without this one.
+            // Pass the socket on, so that `discod ingress` talks to the task directly.
             Upstream::Socket(socket) => {
                 wire::send(&mut &stream, &Visited::Direct { task }).await?;
                 descriptor::send(&stream, socket).await
             }
             Upstream::Carrier(carrier) => {
                 wire::send(&mut &stream, &Visited::Relayed { task }).await?;
-                // The relay only reads, writes and ends, which is the same for all stream sockets.
+                // Treating this Unix socket as a `TcpStream` is safe: the relay only reads, writes and shuts down, which works the same on
+                // all stream sockets.
                 let socket = Async::new(TcpStream::from(OwnedFd::from(stream.into_inner()?)))?;
                 let relayed = relay::over_carrier(&shared.buffers, &socket, &carrier).await;
                 if relayed.is_ok() {
@@ -66,7 +67,8 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     relayed
 }
 
-/// The other process reads what visitors send. So it can be compromised, and then it must not get connections to other services.
+/// Allows only the public ports of public services. `discod ingress` parses visitors' input, so it could be compromised, and it must not
+/// reach any other service.
 fn is_public(shared: &Shared, visit: &Visit) -> bool {
     let setting = shared.setting();
     let target = setting.table.targets.get(&visit.target).filter(|_| setting.table.ingress.contains(&visit.target));

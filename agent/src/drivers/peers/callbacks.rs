@@ -1,7 +1,8 @@
 //! Requests to a node that cannot be called: for logs, `disco exec`, upgrades and the data of volumes.
 //!
 //! Such a node keeps a stream open to each manager. A manager that needs a connection asks for it there, and the node calls back
-//! (`proto::Callbacks`). Raft messages and the test of a node's port never use a callback, so the node stays `unreachable` and gets no vote.
+//! (`proto::Callbacks`). Raft messages and the test of a node's port never use a callback, so the node stays `unreachable` and gets no
+//! vote.
 
 use super::Peers;
 use crate::{
@@ -22,7 +23,8 @@ use tonic::Status;
 const WAITING_MAX: usize = 8;
 /// The streams are idle most of the time. These pings notice a lost manager, and keep the connection in the router's table.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the streams stay open after a leader has last asked for them. A new leader needs some seconds to notice that it cannot call.
+/// How long the streams stay open after a leader has last asked for them. A new leader needs some seconds to notice that it cannot call
+/// this node.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -37,12 +39,13 @@ pub(super) struct CallbackStreams {
 }
 
 impl Peers {
-    /// The server of this node's port needs these.
+    /// The callbacks that this node shares with the server on its port.
     pub fn callbacks(&self) -> Callbacks {
         self.0.callbacks.port.clone()
     }
 
-    /// From now on, asks `node` to call back, until the result is dropped. This ends the node's earlier stream.
+    /// Returns the stream of callback requests for `node`. This manager reaches the node by callback until the receiver is dropped. This
+    /// ends the node's earlier stream.
     pub fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
         let (sender, requests) = async_channel::bounded(WAITING_MAX);
         let mut nodes = locked(&self.0.callbacks.nodes);
@@ -60,9 +63,11 @@ impl Peers {
         Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
     }
 
-    /// Opens or closes the streams to the managers, as the leader's answer to a report says. So a broken stream is soon open again.
+    /// Opens or closes the streams to the managers, as the leader's answer to a report says. This runs after each report, so a broken
+    /// stream is soon reopened.
     ///
-    /// `reports`: the channel to the leader. Its stream uses this channel, because the leader has room for only one connection of each node.
+    /// `reports`: the channel to the leader. The stream to the leader shares this channel, because the leader has room for only one
+    /// connection per node.
     pub(super) fn offer_callbacks(&self, own: NodeId, leader: NodeId, reports: &Channel, reply: &v1::ReportReply) {
         let mut asked = locked(&self.0.callbacks.asked);
         *asked = if reply.calls_back { Some(Instant::now()) } else { asked.filter(|at| at.elapsed() < KEPT_FOR) };

@@ -36,7 +36,8 @@ impl Peers {
         ImageSource { node, image, only_here, channel: self.channel(address, Expected::Node(node)) }
     }
 
-    /// Makes a manager copy an image from the node `from`, which has this id and address. The stream ends when all of it is there.
+    /// Makes a manager copy an image from the node `from`, which has this id and address. The stream ends when the manager has the whole
+    /// image.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.

@@ -48,7 +48,7 @@ const PROGRAM_CHECKED_WITHIN: Duration = Duration::from_secs(40);
 /// Creates the TLS settings that accept only the expected peer.
 pub type TlsFor = Box<dyn Fn(Expected) -> Arc<ClientConfig> + Send + Sync>;
 
-/// The same stream. `kept`, for example its channel, lives as long as the stream.
+/// Wraps `stream` so that `kept` (for example, the stream's channel) lives as long as the stream.
 pub fn keeping<T>(kept: impl Send + 'static, stream: impl Stream<Item = T> + Send + 'static) -> impl Stream<Item = T> + Send + 'static {
     stream.map(move |item| {
         let _ = &kept;
@@ -295,7 +295,7 @@ impl Peers {
         self.channel_by_callback(node, address).map_or_else(|| self.client(node, address), |channel| channel.peer_client())
     }
 
-    /// A new channel, also to a node that cannot be called.
+    /// Opens a new channel to a node. Uses a callback if the node cannot be called.
     fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
         self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, Expected::Node(node)))
     }

@@ -43,7 +43,8 @@ async fn echo(channel: &Channel, bytes: usize) -> Result<(), Status> {
     channel.peer_client().echo(request).await.map(drop)
 }
 
-/// A node that refuses the request has received it. An older release does not know this request.
+/// A refusal is not an obstacle, because it shows that the request has arrived. For example, an older release refuses this request because
+/// it does not know it.
 fn obstacle_of(status: &Status, if_silent: Obstacle) -> Option<Obstacle> {
     let is_answer = !code_of(status).is_empty() || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     match is_answer {

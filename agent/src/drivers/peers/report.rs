@@ -22,7 +22,7 @@ use tonic::{Code, Status};
 /// How many addresses one report tries. The seeds must get their turn, even if each manager has several former addresses.
 const TRIES_MAX: usize = 32;
 
-/// A leader that does not answer at the address that it advertises, but at one of this node's seeds.
+/// Records that the leader answers at one of this node's seed addresses, but not at the address that it advertises.
 pub(super) struct Detour {
     advertised: String,
     instead: ManagerAddress,
@@ -62,7 +62,8 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                 peers.0.replica.report(Input::MembersNamed(members));
             }
             Ok(Input::ReportAnswered { leader: Some((leader, at)), managers, .. }) if way.node.is_none() => {
-                // If the answer names managers, the leader itself has answered. Perhaps it does so only here, and not at its own address.
+                // If the answer names managers, the leader itself has answered. It may be reachable only at this address, and not at the
+                // one that it advertises.
                 let here = (!managers.is_empty()).then(|| ManagerAddress::to(leader, way.address.clone()));
                 left.extend(managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).chain(here));
                 left.push(ManagerAddress::to(leader, at));
@@ -115,20 +116,20 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
     best
 }
 
-/// The result if no manager has answered the report itself. `leader`: as another node names it.
+/// The result if no manager has answered the report itself. `leader` is the leader that another node has named, if any.
 fn none_of(leader: Option<(NodeId, String)>) -> Input {
     let (managers, removed) = (Vec::new(), Vec::new());
     Input::ReportAnswered { leader, managers, removed, orders: Orders::default(), authorities: Authorities::default(), leave_seat: None }
 }
 
 impl Peers {
-    /// Where to ask instead of this address, if the leader that advertises it did not answer there a moment ago.
+    /// Returns the address to use instead of `address`, if the leader advertises `address` but did not answer there a moment ago.
     fn detour_of(&self, address: &str) -> Option<ManagerAddress> {
         let detour = self.0.detour.lock().expect("no code that holds this lock can panic");
         detour.as_ref().filter(|detour| detour.advertised == address && detour.until > Instant::now()).map(|detour| detour.instead.clone())
     }
 
-    /// Keeps the present detour until it has ended, so that the leader's own address is tried again.
+    /// Stores `new` unless a detour is still active. A detour is never extended, so that the leader's own address is tried again.
     fn take_detour(&self, new: Detour) {
         let mut detour = self.0.detour.lock().expect("no code that holds this lock can panic");
         if detour.as_ref().is_none_or(|old| old.until <= Instant::now()) {

@@ -6,7 +6,7 @@ use crate::{drivers::pki::Expected, model::query::ManagerAddress};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Visit {
     pub way: ManagerAddress,
-    /// This node already knew it as a manager before this report.
+    /// Whether the node to ask was already known as a manager before this report.
     pub known: bool,
 }
 

@@ -25,7 +25,7 @@ pub struct CallerVerifier {
     cluster: ClusterId,
     /// The trusted CAs, and the node list.
     trust: Arc<Trust>,
-    /// User id whose processes may use `control.sock`, besides root's.
+    /// The user who may use `control.sock` in addition to root.
     own_uid: u32,
 }
 
@@ -50,7 +50,7 @@ pub enum Refusal {
     /// The node list does not contain the node.
     #[error("node {0} is not a node of this cluster")]
     Unknown(NodeId),
-    /// The node list has another key for the node.
+    /// The node list has a different key for the node.
     #[error("node {0} shows another key than the one in the cluster's list")]
     OtherKey(NodeId),
     /// The certificate has expired: a connection may outlive the certificate with which it began.
@@ -61,7 +61,7 @@ pub enum Refusal {
     /// The list does not contain the administrator, but the lists of other nodes may be newer.
     #[error("this node {words}: the certificate was revoked long ago, or issued a moment ago", words = UNKNOWN_ADMIN)]
     Unlisted,
-    /// The certificate cannot be read, or is of no kind that this build knows.
+    /// The certificate cannot be read, or this build does not know its kind.
     #[error(transparent)]
     Certificate(#[from] super::PkiError),
     /// The caller on `control.sock` runs as a user who may not use it.

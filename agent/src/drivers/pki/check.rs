@@ -23,8 +23,8 @@ pub(super) fn is_signed_by(certificate: &CertificateDer<'_>, ca: &CertificateDer
     cluster.is_ok_and(|cluster| signed(certificate, ca, cluster, KeyUsage::client_auth()).is_ok())
 }
 
-/// Checks a certificate: one of the CAs signed it, it allows this usage, and it names the cluster. A certificate of
-/// an administrator and a deploy certificate must also be valid now.
+/// Checks a certificate: one of the CAs signed it, it allows this usage, and it names the cluster. Administrator certificates and deploy
+/// certificates must also be valid now.
 pub(super) fn check(
     certificate: &CertificateDer<'_>,
     authorities: &[CertificateDer<'_>],

@@ -32,7 +32,7 @@ pub enum PkiError {
     /// Key and certificate are not a pair.
     #[error("the {0} does not belong to its certificate")]
     KeyDiffers(&'static str),
-    /// The request is for another key than the caller's.
+    /// The key in the request is not the caller's key.
     #[error("the certificate request is for another key than the caller's")]
     RequestForOtherKey,
     /// This node does not hold the CA's key.
@@ -63,7 +63,7 @@ pub enum PkiError {
     /// It has expired or is not valid yet (only for administrators' and deploy certificates).
     #[error("the certificate is not valid now (by this machine's clock)")]
     Expired,
-    /// Another node than expected answered at this address.
+    /// The node that answered at this address is not the expected one.
     #[error("node {found} answered, but node {expected} was expected")]
     OtherNode {
         /// The node that answered.
@@ -71,7 +71,7 @@ pub enum PkiError {
         /// The expected node.
         expected: NodeId,
     },
-    /// The node shows another key than in the node list, or than in an earlier handshake.
+    /// The node's key differs from its key in the node list, or from its key in an earlier handshake.
     #[error("node {0} shows another key than before")]
     OtherKey(NodeId),
     /// The server had to be a manager, but it is a worker, a removed node, or a manager of an earlier release.

@@ -68,7 +68,7 @@ impl KeyFiles {
         KeyFiles { folder: folder.to_owned() }
     }
 
-    /// The node's key (PKCS#8 DER). Creates and saves a key if there is none: only for a node without an identity.
+    /// The node's key (PKCS#8 DER). Creates and saves a key if there is none, so call this only for a node without an identity.
     ///
     /// # Errors
     /// The key is damaged, or the file cannot be read or written.

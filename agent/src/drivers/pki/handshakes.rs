@@ -45,7 +45,7 @@ fn installed(authority: &Authority, certificate: &[u8], key: &[u8]) -> Arc<Trust
     trust
 }
 
-/// Accepts only the node of this server.
+/// Returns an `Expected` that accepts only this server's node.
 fn itself(server: &Trust) -> Expected {
     match server.identity().expect("a certificate is installed").subject {
         Subject::Node(node) => Expected::Node(node),

@@ -64,7 +64,7 @@ impl Identity {
     /// Reads a certificate (DER).
     ///
     /// # Errors
-    /// The certificate is damaged, has another kind of key, or has no valid owner's name.
+    /// The certificate is damaged, its key is not ed25519, or it does not name a valid owner.
     pub fn read(certificate: &[u8]) -> Result<Identity, PkiError> {
         let parsed = parse(certificate, "certificate")?;
         let (cluster, subject) = cluster_and_subject(&parsed).ok_or(PkiError::NoSubject)?;

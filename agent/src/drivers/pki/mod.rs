@@ -1,9 +1,9 @@
 //! Certificates, and which callers and servers this process accepts.
 //!
 //! Each cluster has its own certificate authority (CA); every join token contains the digest of the CA's certificate. Each
-//! node has an ed25519 key. Its certificate names the node and the cluster. Between nodes, the replicated node list decides, not
-//! the validity period. So a node with an expired certificate still works, and a removed node is refused although its
-//! certificate is still valid.
+//! node has an ed25519 key. Its certificate names the node and the cluster. Nodes accept each other based on the replicated node list, and
+//! ignore the validity period. So a node with an expired certificate still works, and a removed node is refused although its certificate is
+//! still valid.
 //!
 //! `trust` holds the certificates that TLS shows and accepts, and can change them while the sockets stay open. `expected`
 //! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other files are the

@@ -90,7 +90,7 @@ impl JoinToken {
 }
 
 impl TokenProof {
-    /// Returns the token if its key signed for this purpose, in a cluster with one of these CAs.
+    /// Returns the token if the signature is valid for the token's key, this purpose and one of these CAs.
     pub fn check(self, authorities: &[Certificate], purpose: Purpose<'_>) -> Option<ShownToken> {
         let key = UnparsedPublicKey::new(&ED25519, &self.shown.key.0);
         let is_for = |ca: &Certificate| key.verify(&purpose.message(&sha256(&ca.0)), &self.signature).is_ok();

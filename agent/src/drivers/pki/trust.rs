@@ -1,7 +1,7 @@
 //! The certificates that this process shows in TLS, and the CAs that it accepts. Both can change while the sockets stay open.
 //!
-//! A node already listens while its certificate is renewed, when it becomes a voter and gets the CA's keys, and when it
-//! loses them again. So the TLS settings made here look up the current values at each handshake.
+//! A node keeps listening while its certificate is renewed, and while it gains or loses the CA's keys, which it holds as a voter. So the
+//! TLS settings made here look up the current values at each handshake.
 
 use super::{
     Authority, PkiError, Subject, ca_cluster, ca_digest,
@@ -82,8 +82,9 @@ impl Trust {
         self.install_all(&[certificate.to_vec()], key, known)
     }
 
-    /// Like `install`, with several certificates and CAs, at least one of each. A certificate that none of the CAs signed is
-    /// ignored if there is another one: the process may have ended after it had deleted a CA, but before it deleted its certificate.
+    /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
+    /// as a valid one remains. Such a certificate is left if the process ended after it deleted a CA, but before it deleted the certificate
+    /// from that CA.
     ///
     /// # Errors
     /// As [`Trust::install`].
@@ -150,14 +151,14 @@ impl Trust {
         Ok(self.shown()?.certificates())
     }
 
-    /// Takes over the cluster's list of trusted CAs. Returns whether the list was new. This node must have a certificate
+    /// Adopts the cluster's list of trusted CAs. Returns whether the list was new. This node must have a certificate
     /// from one of the CAs that stay trusted.
     ///
     /// # Errors
     /// A CA is damaged or belongs to another cluster, or none of the CAs signed a certificate of this node. Then nothing has changed.
     pub fn learn(&self, authorities: &Authorities) -> Result<bool, PkiError> {
         let shown = self.shown()?;
-        // `CallerVerifier` uses the list of administrators: no certificate of this node depends on it.
+        // Leave out the list of administrators. `CallerVerifier` uses that list, but no certificate of this node depends on it.
         let authorities = &Authorities { admins: None, ..authorities.clone() };
         if authorities.trusted.is_empty() || authorities.version < shown.known.version || *authorities == shown.known {
             return Ok(false);
@@ -340,8 +341,8 @@ impl Trust {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
     }
 
-    /// The CA that signs: normally the CA in force. With `newest` (for owners who already belong to the cluster) it is the
-    /// newest CA, as soon as that one may certify.
+    /// The CA that signs: normally the CA in force. With `newest`, it is the newest CA as soon as that CA may sign. Set `newest` if the
+    /// certificate's owner already belongs to the cluster.
     fn signer(&self, newest: bool) -> Result<Arc<Authority>, PkiError> {
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let shown = self.shown()?;

@@ -31,7 +31,7 @@ use std::{
 
 /// How many tombstones are kept. Those with the lowest ordinals are removed first.
 const TOMBSTONES_KEPT: usize = 64;
-/// If a log is larger than this at a start, only the newest half of this size is kept.
+/// If a log is larger than this when its instance starts, only its last `LOG_BYTES_MAX / 2` bytes are kept.
 const LOG_BYTES_MAX: u64 = 1024 * 1024;
 /// Size of one write when a program is copied.
 const COPY_BYTES: usize = 16 * 1024;
@@ -288,7 +288,7 @@ fn sync(folder: &Path) -> Result<(), ProviderError> {
 }
 
 fn remove_all(folder: &Path) -> Result<(), ProviderError> {
-    // The images and volumes of containers may belong to further users.
+    // The images and volumes of containers may belong to other users.
     layers::delete(folder).map_err(file("remove", folder))
 }
 

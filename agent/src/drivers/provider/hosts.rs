@@ -1,5 +1,5 @@
-//! The `hosts` provider: machines that exist already. Only `disco` uses it: it installs the nodes over SSH, and nodes cannot log in to
-//! each other. The provider cannot launch, start or end machines. It only knows where they are, and whether a node answers there.
+//! The `hosts` provider: machines that exist already. Only `disco` uses this provider, because nodes are installed over SSH and cannot log
+//! in to each other. The provider cannot launch, start or end machines. It only knows where they are, and whether a node answers there.
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError};
 use crate::model::{

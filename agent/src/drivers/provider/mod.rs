@@ -70,7 +70,7 @@ pub trait Provider: Send + Sync {
     /// The instance does not end.
     fn terminate(&self, id: &str) -> Result<(), ProviderError>;
 
-    /// Moves the cluster's public address to the first of these instances, unless one of them has it.
+    /// Moves the cluster's public address to the first of these instances, unless one of them already has the address.
     ///
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.

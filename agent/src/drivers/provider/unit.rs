@@ -31,11 +31,11 @@ pub const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
 /// The folder for a program that the runner does not have yet.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
-/// Put before a command in root's shell, this runs the command as the node's user (setpriv(1), util-linux).
+/// A prefix for commands in root's shell. It runs the command as the node's user (setpriv(1), util-linux).
 pub const AS_NODE: &str = "setpriv --reuid=disco --regid=disco --init-groups";
 
-/// Stores a program for machines of another architecture. This is a script for `sh -c`, run [`AS_NODE`], with the program's
-/// SHA-256 as `$1` and the program on stdin. It contains no single quotes, so it can be placed between them.
+/// Stores a program for machines of another architecture. This is a script for `sh -c`. Run it with the prefix [`AS_NODE`], with the
+/// program's SHA-256 as `$1` and the program on stdin. It contains no single quotes, so it can be placed between them.
 pub const KEEP_PROGRAM: &str = r#"set -eu
 umask 077
 cd /var/lib/disco
@@ -102,7 +102,8 @@ WantedBy=multi-user.target
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
 /// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` keeps the users of services away from the credentials
 /// that a cloud gives to its machines; the unit starts even if this line fails, for example because the program `ip` is missing. Outside a
-/// cloud, a failure does no harm. systemd-networkd deletes rules that it has not made, except those of `protocol kernel`.
+/// cloud, a failure does no harm. The rules are marked `protocol kernel`, because systemd-networkd deletes all other rules that it has not
+/// made.
 pub const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
@@ -196,10 +197,10 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco-runner.service; el
 if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else systemctl --no-block start disco.service; fi
 "#;
 
-/// A script for root that makes a program the runner's program; the tasks keep running. If root has no copy of the program, the script
-/// changes nothing and prints [`MISSING`]: put the program into [`RUNNER_NEW`], named `discod`, and run the script again.
+/// Returns a script for root that switches the runner to this program while the tasks keep running. If root has no copy of the program, the
+/// script changes nothing and prints [`MISSING`]: put the program into [`RUNNER_NEW`], named `discod`, and run the script again.
 ///
-/// If the program is new to root, its digest must come from the administrator and not from a node.
+/// If root has no copy of the program yet, the digest must come from the administrator and not from a node.
 pub fn renewal(program: &Digest) -> String {
     RENEWAL.replace("@SHA256@", program.as_str())
 }
@@ -326,8 +327,8 @@ impl NodeConfig<'_> {
     }
 }
 
-/// Changes a node's configuration after its machine got another address. `seeds`: where the node looks for the other managers if they have
-/// moved, too; empty: as before.
+/// Changes a node's configuration after its machine got another address. `seeds` says where to look for the other managers if they have
+/// moved too. If it is empty, the node keeps its seeds.
 ///
 /// # Errors
 /// `text` is not TOML.

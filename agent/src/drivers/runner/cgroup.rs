@@ -1,7 +1,7 @@
 //! One control group (v2) per task, where this node may create groups.
 //!
-//! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, also those that left the
-//! task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
+//! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
+//! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
 //!
 //! A rule of the kernel (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint"): only a group without processes of its
 //! own can pass controllers down. So the runner moves itself, the daemon and their helpers into a leaf group beside the tasks, if the group
@@ -53,7 +53,7 @@ impl Cgroups {
         Cgroups::below(base, tasks)
     }
 
-    /// The groups inside a group that contains only tasks and processes of this program. `None`: it does not exist.
+    /// Manages the tasks' groups inside `base`, which must contain only tasks and processes of this program. `None`: `base` does not exist.
     pub fn inside(base: &Path) -> Option<Cgroups> {
         Cgroups::below(base.to_owned(), base.join("tasks"))
     }
@@ -136,7 +136,7 @@ fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }
 
-/// The node's group around a task's group; `None` if the task's group is not where a node would have created it.
+/// The node's group, which is the parent of the task's group `leaf`; `None` if the task's group is not where a node would have created it.
 pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
     leaf.parent().filter(|group| group.ends_with(name_of(node)))
 }
@@ -253,7 +253,7 @@ fn mounted_at(mounts: &str, own: &str) -> Option<PathBuf> {
     })
 }
 
-/// The processes of a group and of the groups inside it; not all of them if there are very many, none if the group does not exist.
+/// Lists the processes of a group and of the groups inside it, up to `MEMBERS_MAX`. The list is empty if the group does not exist.
 pub fn members(group: &Path) -> Vec<u32> {
     let mut found = Vec::new();
     gather(group, LEVELS_MAX, &mut found);
@@ -284,7 +284,7 @@ pub enum OutOfMemory {
     Machine,
 }
 
-/// Whether the kernel has killed a process of this group because memory ran out, and which memory.
+/// Whether the kernel has killed a process of this group because memory ran out, and if so, which limit was reached.
 pub fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
     let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");

@@ -23,11 +23,11 @@ use async_channel::Sender;
 use proto::Spawner;
 use std::time::{Duration, Instant};
 
-/// The pauses between the checks of a task that starts: the first one, and the longest one if the checks are quick.
+/// While a task starts, the pause between its checks grows from `FIRST_PAUSE` to `STARTING_PAUSE_MAX`. Slow checks get longer pauses.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
-/// Checks that need much time themselves must not slow down the start: after each one comes a pause of at least this many times its
-/// duration.
+/// While a task starts, the pause after a check is at least this many times the check's duration, so that slow checks do not delay the
+/// start.
 const REST: u32 = 2;
 /// How much of a program's last output is kept, in bytes.
 const OUTPUT_BYTES: usize = 200;
@@ -42,7 +42,7 @@ pub(super) struct Checks {
     /// `None`: no checks run now. Dropping it also ends the current check.
     going_on: Option<smol::Task<()>>,
     task: TaskNumber,
-    /// One of its processes, if it has a network of its own.
+    /// One of the task's processes, if the task has a network of its own.
     pid: Option<u32>,
     messages: Sender<Message>,
     spawner: Spawner,
@@ -92,7 +92,7 @@ impl Checks {
     }
 }
 
-/// Reports each check that fails, and the first one that passes after that or since the start.
+/// Reports every failed check. Reports a passed check only if it is the first since a failure or since the task started.
 async fn keep_checking(
     plan: HealthPlan,
     (task, pid): (TaskNumber, Option<u32>),
@@ -107,7 +107,8 @@ async fn keep_checking(
         let began = Instant::now();
         if let Some(result) = check(&plan, task, &secrets, &messages).await {
             let works = result.is_ok();
-            // Services that wait for this task call it as soon as it is healthy, and links are open only for ports that are known.
+            // Report the task's ports first. Services that wait for this task call it as soon as it is healthy, and links are open only for
+            // known ports.
             if fails
                 && works
                 && let Some(pid) = pid
@@ -143,7 +144,7 @@ async fn check(plan: &HealthPlan, task: TaskNumber, secrets: &TaskSecrets, messa
     }
 }
 
-/// Tells the supervisor that the check is over, also if it is dropped.
+/// Tells the supervisor that the check is over, even if the check is cancelled.
 struct ExecOver<'a>(&'a Sender<Message>);
 
 impl Drop for ExecOver<'_> {

@@ -1,7 +1,7 @@
 //! Pauses the services of a volume for the process that copies it.
 //!
-//! The runner counts on nothing that this process does: when it ends, or when it takes too long, the services continue. If the runner itself
-//! ends meanwhile, the next one finds a note on the disk and lets them continue.
+//! The runner does not rely on the copying process: if that process ends or takes too long, the runner resumes the services. If the runner
+//! itself ends meanwhile, the next runner finds a note on the disk and resumes them.
 
 use super::{cgroup, layers, message::Message, pause, record};
 use crate::{
@@ -30,8 +30,8 @@ pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
-/// The child itself needs a tenth of this, unless a folder has very many files. The limit also covers the files that the kernel caches for
-/// it, so that a large copy does not push those of the services out of memory.
+/// The child's memory limit. The child itself needs a tenth of it, unless a folder has very many files. The limit also covers the child's
+/// page cache, so that a large copy does not push the services' cached files out of memory.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns how the child has failed, or
@@ -52,7 +52,8 @@ pub(super) async fn copy(
     let group = make_group(messages).await;
     let arguments = [path].into_iter().chain(group.as_ref().map(|(_, leaf)| leaf.into()));
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
-    // The note alone does not show this: it may belong to another child, which has the lock of the volume.
+    // Whether this child has paused the services. The note alone does not show that, because it may belong to another child that holds the
+    // volume's lock.
     let mut has_paused = false;
     let attend = async {
         // The other end closes when the child ends. Then `work` returns.
@@ -77,7 +78,8 @@ pub(super) async fn copy(
     ended
 }
 
-/// A control group for the child, if this node may make one. Because of its name, the next runner kills a child that this one leaves.
+/// A control group for the child, if this node may make one. The group's name contains `cgroup::EXEC`, so the next runner kills the child
+/// if this runner leaves it behind.
 async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>, PathBuf)> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let (answer, cgroups) = async_channel::bounded(1);
@@ -87,7 +89,7 @@ async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>,
     helpers::unblock(move || cgroups.make(&name, Some(MEMORY_BYTES_MAX), None).ok().map(|(leaf, _)| (cgroups, leaf))).await
 }
 
-/// Moves the child into its control group. A copy without limits is better than none.
+/// Moves the child into its control group. A failure is only logged, because a copy without limits is better than no copy.
 pub fn enter_group(leaf: &Path) {
     if let Err(error) = cgroup::enter(leaf, std::process::id()) {
         log::warn!("cannot enter the control group for copies: {error}");
@@ -138,7 +140,7 @@ async fn hold(messages: &Sender<Message>, volume: u64, on: bool) -> bool {
     held.recv().await.unwrap_or(false)
 }
 
-/// Lets the tasks continue that an earlier runner has paused for a copy. `runner`: the runner's folder.
+/// Resumes the tasks that an earlier runner paused for a copy. `runner`: the runner's folder.
 ///
 /// # Errors
 /// The folder cannot be read.

@@ -293,9 +293,9 @@ impl Running {
 }
 
 impl Running {
-    /// Waits until the program has ended, and kills it if that takes too long. Returns how it ended, `None` if it was killed, and the end
-    /// of its output, at most `kept` bytes. The whole result is `None` if the runner's program is being replaced. When this returns, none
-    /// of the program's processes is left.
+    /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
+    /// last `kept` bytes of its output. The whole result is `None` if the runner's program is being replaced. When this returns, none of
+    /// the program's processes is left.
     pub async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);

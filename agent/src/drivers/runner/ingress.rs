@@ -36,7 +36,7 @@ pub fn start(program: &Path, folder: &Path) -> io::Result<()> {
     if status.success() { Ok(()) } else { Err(io::Error::other(format!("`discod ingress` ended with {status}"))) }
 }
 
-/// An earlier process has the former file open. It ends when that file is deleted.
+/// Replaces the file `LIFE`. An earlier ingress process may have the old file open, and ends when that file is deleted.
 fn make_life(folder: &Path) -> io::Result<File> {
     let path = folder.join(LIFE);
     remove(&path)?;

@@ -49,7 +49,8 @@ impl TooLittle {
         TooLittle(path(folder, digest).with_extension(TOO_LITTLE))
     }
 
-    /// Whether this room was too little before. A small difference does not count: the free space of a disk always changes a little.
+    /// Whether an earlier try failed with at least as much free space as `room`. A small difference does not count: the free space of a
+    /// disk always changes a little.
     pub fn was(&self, room: u64) -> bool {
         let noted = fs::read_to_string(&self.0).ok().and_then(|text| text.parse::<u64>().ok());
         noted.is_some_and(|noted| room <= noted.saturating_add(noted / 8))
@@ -67,8 +68,8 @@ impl TooLittle {
     }
 }
 
-/// A note that a layer may not be on the disk yet. Its name says everything: a power cut may take the content of a new file, but file
-/// systems keep the order of changes to names.
+/// A note that a layer may not be on the disk yet. All its information is in the file name, because a power cut may lose the content of a
+/// new file, whereas file systems keep changes to names in order.
 #[derive(Debug)]
 pub struct Unsynced(PathBuf);
 
@@ -145,7 +146,7 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Deletes a layer, which is whole as long as it has its final name.
+/// Deletes a layer. Renames it first, so that a layer with its final name is always complete.
 fn remove(path: &Path) -> io::Result<()> {
     let old = path.with_extension(OLD);
     if old != path {
@@ -203,8 +204,8 @@ pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, diges
     }
 }
 
-/// Lets a short-lived child serve this connection: this program with another command. Returns how the child has failed, or `None`.
-/// `descriptor_3`: what the child gets besides.
+/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns how the child has
+/// failed, or `None`. `descriptor_3`: an additional descriptor for the child.
 ///
 /// # Errors
 /// The process cannot be started.

@@ -1,4 +1,4 @@
-//! Kills tasks whose lease (`model::lease`) is over, also if the daemon hangs or is gone.
+//! Kills tasks whose lease (`model::lease`) is over, even if the daemon hangs or is gone.
 //!
 //! The file `lease` has the boot id and the beginning of the lease, for the next runner. CLOCK_BOOTTIME is the same for all processes, no
 //! person can set it, and it counts the time in which the machine sleeps.
@@ -25,7 +25,8 @@ use std::{
 
 /// Timers do not count the time in which the machine sleeps. So after a sleep, a task may run for this long.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
-/// For how long the task's watcher may try first. It records the reason, but it may have to wait for the disk.
+/// How long the task's watcher gets to kill the task before this module kills it directly. The watcher goes first because it records the
+/// reason, but it may have to wait for the disk.
 const WATCHER_FIRST: Duration = Duration::from_millis(200);
 
 /// Milliseconds on the clock CLOCK_BOOTTIME.
@@ -37,7 +38,7 @@ pub fn boot_ms() -> u64 {
 #[derive(Debug)]
 pub struct NodeLease {
     path: PathBuf,
-    /// By `boot_ms`. 0: there is no lease.
+    /// When the lease began, as a value of `boot_ms`. 0: there is no lease.
     since_ms: AtomicU64,
 }
 
@@ -82,7 +83,7 @@ impl NodeLease {
                 loop {
                     stop(LAPSED.into());
                     Timer::after(WATCHER_FIRST).await;
-                    // Errors may pass, for example if no file descriptor is free.
+                    // Try again after an error. It may be temporary, for example if no file descriptor is free.
                     if process.hold().and_then(|first| first.map_or(Ok(()), |first| first.signal(SIGKILL).map(drop))).is_ok() {
                         break;
                     }

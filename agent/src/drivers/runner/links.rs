@@ -81,7 +81,8 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
 async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
-    // The supervisor may not know yet that a task has ended. The record of such a task has no network any more, as if it used the node's.
+    // Skip tasks that have ended, which the supervisor may still list. Their records have no network any more, so they would seem to use
+    // the node's network.
     tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }
 
@@ -116,7 +117,7 @@ fn begin(folder: &Path, runner: &str, daemon: u32) -> io::Result<Answered> {
     let about = of_daemon(folder, daemon)?;
     let mut command = command(Path::new("/proc/self/exe"), folder, Path::new(runner));
     if syscall::effective_uid() != daemon {
-        // This also takes the other groups of this process away from the child.
+        // This also clears the child's supplementary groups.
         command.uid(daemon).gid(about.gid());
     }
     let status = command.status()?;

@@ -1,4 +1,4 @@
-//! Finds out on which ports a container listens, so that links lead to them only then (`container/link_rules.rs`).
+//! Finds out on which ports a container listens, so that links accept connections only for those ports (`container/link_rules.rs`).
 //! Also finds out whether a task still has callers.
 
 use super::{container::link_rules, record::TaskFile};

@@ -37,13 +37,13 @@ pub enum Message {
     },
     /// The runner unpacks a layer of an image or works on a volume, and must not end meanwhile. `ExecOver` follows.
     Unpacking,
-    /// A program of `disco exec` has ended, or the work on a layer.
+    /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
     /// Another program must take over.
     Renew(Wish),
     /// Sent some seconds after `Renew`.
     RenewalLate,
-    /// A container that was being built runs its program now, or the reason why not. `call`: the daemon's call to start it.
+    /// The build of a container has ended: its program runs now, or `built` says why it does not. `call`: the daemon's call to start it.
     Built {
         number: TaskNumber,
         call: u64,
@@ -53,7 +53,7 @@ pub enum Message {
     Running {
         answer: Sender<Vec<TaskFile>>,
     },
-    /// Pauses the tasks that use the volume with this number, for the time of a copy, or lets them continue. The answer is whether all of them
+    /// Pauses the tasks that use the volume with this number while it is copied, or resumes them. The answer is whether all of them
     /// were paused.
     Hold {
         volume: u64,

@@ -2,8 +2,8 @@
 //!
 //! The runner continues while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes, and
 //! their output still reaches their logs. The runner itself connects only to its tasks, to check their health. The daemon connects to the
-//! runner's Unix socket, which only root and the daemon's user may use. Its child, the mover, does everything that may have to wait for a
-//! disk.
+//! runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does everything that may have to
+//! wait for a disk.
 //!
 //! `daemon::runner` has the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
 
@@ -123,11 +123,11 @@ pub struct Prepared {
     listener: UnixListener,
     /// As long as this process keeps the lock, no other runner works with the folder.
     lock: File,
-    /// Set if this process ran another program before: the process that asked for the change.
+    /// Set only after a renewal of the runner's program. The connection to the process that asked for the renewal.
     asker: Option<UnixStream>,
-    /// What the program before this one has used to move the tasks' output.
+    /// The descriptors that the previous program used to move the tasks' output.
     former_output: Vec<OwnedFd>,
-    /// Processes that the program before this one has started and not reaped, without the tasks.
+    /// The processes, other than tasks, that the previous program started and did not reap.
     children: Vec<u32>,
 }
 

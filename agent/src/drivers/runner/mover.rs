@@ -54,7 +54,7 @@ struct Mover {
     alarm: Alarm,
     logs: PathBuf,
     sources: Vec<Source>,
-    /// When to return the memory of code that has run recently to the kernel. `None`: this is done already.
+    /// When to release the memory pages that hold recently executed code. `None`: this is done already.
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
     waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
@@ -170,7 +170,7 @@ impl Mover {
         Ok(())
     }
 
-    /// Moves what is in one pipe, and returns the number of bytes. The alarm is set afterwards.
+    /// Moves what is in one pipe, and returns the number of bytes. Leaves the alarm set, so the caller must stop it.
     fn move_from(&mut self, index: usize) -> io::Result<usize> {
         let source = &mut self.sources[index];
         self.alarm.set()?;

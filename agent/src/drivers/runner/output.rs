@@ -65,7 +65,7 @@ pub struct Output {
     report_lost: ReportLost,
 }
 
-/// Receives how much of a task's output is in no log, in total.
+/// A callback that receives the total amount of a task's output that is missing from its log.
 pub type ReportLost = Box<dyn Fn(TaskNumber, Lost) + Send + Sync>;
 
 #[derive(Default)]
@@ -152,7 +152,7 @@ impl Output {
         Some(scope.folder())
     }
 
-    /// Whether another program may take over now: the mover has every pipe, and no output was discarded that it does not know about.
+    /// Whether another program may take over now: the mover has every pipe, and has been told about all discarded output.
     pub fn is_settled(&self) -> bool {
         let pipes = self.pipes();
         let is_known = |pipe: &Pipe| pipe.attended && pipe.lost.bytes == 0;
@@ -164,7 +164,7 @@ impl Output {
     pub fn descriptors(&self) -> Vec<OwnedFd> {
         let pipes = self.pipes();
         let mover = pipes.mover.iter().map(|mover| mover.as_fd());
-        // If a copy cannot be made, only the wait for the next mover is longer.
+        // Skip a descriptor that cannot be copied. That only makes the wait for the next mover longer.
         pipes.open.values().map(|pipe| pipe.reader.as_fd()).chain(mover).filter_map(|fd| fd.try_clone_to_owned().ok()).collect()
     }
 
@@ -203,7 +203,7 @@ impl Output {
                     // The mover ends when its socket is closed, so drop both references to the socket.
                     self.pipes().mover = None;
                     drop(mover);
-                    // On a helper thread: a process that waits for the disk does not end before the disk answers.
+                    // Reap the mover on a helper thread, because a process that waits for the disk does not end before the disk answers.
                     drop(helpers::unblock(move || reap(child)));
                     why
                 }

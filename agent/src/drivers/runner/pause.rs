@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A process stops only when its system call has ended, and `fsync` can take seconds.
+/// How long to wait until all processes are frozen. A process stops only when its system call has ended, and `fsync` can take seconds.
 const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 
 /// `pid` leads the task's process group, and is alive or not reaped yet. Pausing twice is the same as pausing once.

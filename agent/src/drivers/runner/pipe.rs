@@ -39,7 +39,7 @@ pub fn make(path: &Path, owner: Option<&Identity>) -> io::Result<(OwnedFd, File)
         _ => {}
     }
     rustix::fs::mkfifoat(CWD, path, Mode::from_raw_mode(0o600))?;
-    // Separately, because the process's umask applies to mkfifo.
+    // Set the mode in a separate step, because the process's umask applies to mkfifo.
     fs::set_permissions(path, Permissions::from_mode(MODE))?;
     if let Some(owner) = owner {
         rustix::fs::chownat(CWD, path, Some(Uid::from_raw(owner.uid)), Some(Gid::from_raw(owner.gid)), rustix::fs::AtFlags::empty())?;
@@ -84,7 +84,8 @@ pub fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> 
     }
 }
 
-/// Whether a task that writes to the pipe will soon have to wait. The size differs: it is smaller for a user with very many pipes.
+/// Whether a task that writes to the pipe will soon have to wait. Asks the kernel for the pipe's capacity, which is smaller if the user has
+/// very many pipes.
 pub fn is_half_full(pipe: impl AsFd) -> bool {
     let content = rustix::io::ioctl_fionread(&pipe).unwrap_or(0);
     content > rustix::pipe::fcntl_getpipe_size(&pipe).map_or(0, |size| size as u64 / 2)

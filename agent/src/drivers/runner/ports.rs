@@ -89,7 +89,8 @@ pub fn assign(
     Ok(ports)
 }
 
-/// Tries for a moment: the process for links may have the port still open, because the service had no task on this node until now.
+/// Binds a public port, and retries for a moment if it is in use. `discod links` may still have the port open, because the service had no
+/// task on this node until now.
 fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     let end = Instant::now() + PUBLIC_WITHIN;
     loop {
@@ -100,7 +101,7 @@ fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     }
 }
 
-/// The address to bind: the node's own, or all addresses if no interface has the one that other nodes use.
+/// The address to bind: the node's own, or all addresses if no local interface has the address that other nodes use for this node.
 pub fn own_address(host: &str) -> IpAddr {
     let all = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let ip = match host.trim_matches(['[', ']']).parse() {

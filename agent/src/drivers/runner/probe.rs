@@ -94,7 +94,7 @@ async fn within<T>(
     talked.or(late).or(told_to_end).await
 }
 
-/// Makes a socket in the task's network. Returns it with the address at which the task's port is there.
+/// Makes a socket in the task's network. Returns the socket, and the address of the task's port in that network.
 fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     let task = &beside.task;
     let family = |ip: IpAddr| if ip.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };

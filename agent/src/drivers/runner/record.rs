@@ -50,7 +50,7 @@ pub struct TaskFile {
     pub started: u64,
     #[n(5)]
     pub boot: String,
-    /// Declared port to the node's port.
+    /// Maps each declared port to the node's port.
     #[n(6)]
     pub ports: BTreeMap<u16, u16>,
     /// The task's own cgroup, if it has one.
@@ -82,10 +82,10 @@ pub struct TaskNetwork {
     /// The number of its interface on the node.
     #[n(0)]
     pub link: u16,
-    /// The node's address at which its ports are.
+    /// The address of the node at which the container's ports are open.
     #[n(1)]
     pub address: String,
-    /// The container's own address. `None`: an earlier release has started it.
+    /// The container's own address. `None`: an earlier release started the container.
     #[n(2)]
     pub own: Option<String>,
 }
@@ -214,8 +214,8 @@ impl Tasks {
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput) => {
                     found.odd.push(self.set_aside(number, &format!("cannot be read: {error}")))
                 }
-                // This may pass, for example if no file descriptor is free. So keep the record: the task may still run, and without its
-                // record, the next runner would start a second copy with the same volumes.
+                // This error may be temporary, for example if no file descriptor is free. So keep the record: the task may still run, and
+                // without its record, the next runner would start a second copy with the same volumes.
                 Err(error) => found.odd.push(format!("the record of task {} cannot be read now: {error}", number.0)),
             }
         }
@@ -232,8 +232,8 @@ impl Tasks {
         format!("the record of task {} {why}; its folder {moved}", number.0)
     }
 
-    /// Records whether a health check has passed since the task started, so that the next runner need not call the task unhealthy until its
-    /// next check. This is a file of its own, because the code that watches the task may write the record at the same time.
+    /// Records whether a health check has passed since the task started, so that the next runner can report the task as healthy without
+    /// waiting for a check. This is a file of its own, because the code that watches the task may write the record at the same time.
     pub fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
         let file = self.folder(number).join(PASSED);
         match if passed { fs::write(file, []) } else { fs::remove_file(file) } {

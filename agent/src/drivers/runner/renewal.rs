@@ -1,10 +1,11 @@
 //! Replaces the runner's program while tasks run: the process becomes another program (execve(2)).
 //!
 //! The process keeps its id. So it stays the parent of its tasks, and learns their exit codes. The new program finds the tasks in their
-//! records, as after a crash, and starts a new mover. These descriptors are passed on: the lock, the socket to which daemons connect, the
-//! connection of the process that asked for the renewal, the pipes of the tasks, whose content would be lost if the task ended meanwhile,
-//! and the old mover's socket, so that it works until the new program has found the tasks. The new program answers on the connection. If it
-//! does not answer in time, the kernel ends it, and the next runner runs the program that the service manager or the daemon starts.
+//! records, as after a crash, and starts a new mover. It inherits the lock, the socket to which daemons connect, and the connection of the
+//! process that asked for the renewal. It also inherits the tasks' pipes, because a pipe's content would otherwise be lost if its task
+//! ended meanwhile. Finally, it inherits the old mover's socket, so that this mover works until the new program has found the tasks. The
+//! new program answers the process that asked. If the new program does not answer in time, the kernel ends it, and the next runner runs the
+//! program that the service manager or the daemon starts.
 //!
 //! The runner's program can do everything that the runner may do. So only a process with the same rights may choose it: on installed
 //! machines only root, and not the daemon.
@@ -45,7 +46,7 @@ const ANSWERS_WITHIN_S: u32 = 20;
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// A program that must take over.
+/// A request to replace the runner's program.
 pub struct Wish {
     program: PathBuf,
     /// The connection of the process that has asked for it.

@@ -105,7 +105,8 @@ impl Running {
     }
 }
 
-/// Pauses the tasks that use this volume, or lets them continue. Returns whether all of them were paused: one of them may have begun later.
+/// Pauses the tasks that use this volume, or lets them continue. Returns whether all of them were paused. On resuming, the result is false
+/// if a task started after the pause began.
 pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, Running>, volume: u64, on: bool) -> bool {
     let mut all_paused = true;
     for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {

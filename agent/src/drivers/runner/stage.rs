@@ -125,7 +125,7 @@ impl Stage {
         HeldChild::fork(program, [&self.null, &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
     }
 
-    /// The record of the task with its first process, which waits for this record.
+    /// Builds the task's record, and opens a handle to its first process. That process waits until the record is written.
     pub fn describe(
         &self,
         node: &NodeInfo,
@@ -165,8 +165,8 @@ impl Stage {
     }
 }
 
-/// Forks the child into its cgroup. If the kernel refuses the cgroup, `cgroup` becomes `None`, and the child is forked without it. This is
-/// an error on a node where cgroups can limit tasks (`can_limit`).
+/// Forks the child into its cgroup. If the kernel refuses the cgroup, `cgroup` becomes `None`, and the child is forked without it. Such a
+/// refusal is an error on a node where cgroups can limit tasks (`can_limit`).
 pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))

@@ -31,7 +31,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A task of `disco run` only waits: the person's program runs beside this one.
+/// The command of a `disco run` task. It only waits, and the user's program runs beside it.
 const WAITING: [&str; 2] = ["sleep", "2147483647"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -104,7 +104,8 @@ pub(super) fn resolve(command: &[String], environment: &BTreeMap<String, String>
         .ok_or_else(|| format!("`{name}` is in none of the {} folders of this node's PATH", path.split(':').count()))
 }
 
-/// A task gets only the variables that are set here. Only PATH, LANG and, without a user of its own, HOME can come from the runner.
+/// A task gets only the variables that are set here. It inherits only PATH and LANG from the runner, and also HOME if the task has no user
+/// of its own.
 pub(super) fn environment(
     node: &NodeInfo,
     order: &TaskOrder,

@@ -46,10 +46,11 @@ use std::{
 /// A runner that the daemon has started ends after this time without tasks, or at once if the daemon is gone too. The daemon starts a new
 /// runner for the next task.
 const IDLE: Duration = Duration::from_secs(10);
-/// A task of `disco run` ends if no program has begun there within this time.
+/// A task of `disco run` ends if no program has been started in it within this time.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
-/// How long another program waits to take over, while layers of images are unpacked and containers are built.
+/// How long a request to replace the runner's program waits for image layers to be unpacked and containers to be built. After this time,
+/// the request is refused.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The daemon that is connected.
@@ -68,14 +69,14 @@ pub struct Supervisor {
     messages: Sender<Message>,
     daemon: Option<Daemon>,
     running: BTreeMap<TaskNumber, Running>,
-    /// How many programs run beside tasks, how many layers are being unpacked, and how many containers are being built.
+    /// The total number of programs that run beside tasks (`disco exec`), layers being unpacked, and containers being built.
     beside: usize,
     /// Replacing this channel ends all programs beside tasks.
     beside_over: (Sender<()>, Receiver<()>),
     renewal: Option<Wish>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// The connected daemon belongs to another node than this runner's tasks. So the runner ends as soon as its tasks have ended, and the
+    /// The connected daemon and this runner's tasks belong to different nodes. So the runner ends as soon as its tasks have ended, and the
     /// daemon starts a new runner.
     replaced: bool,
     starts: u64,
@@ -101,7 +102,7 @@ impl Supervisor {
         }
     }
 
-    /// Carries out messages. Call `adopt` before the first call.
+    /// Carries out messages. Call `adopt` before you call this for the first time.
     pub async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
         while let Some(message) = message::next(messages).await {
             match message {
@@ -232,7 +233,7 @@ impl Supervisor {
         self.spawner.0.spawn(later).detach();
     }
 
-    /// Finds the tasks that another runner has started, or this process when it ran another program.
+    /// Finds the tasks that were started by another runner, or by this process before its program was replaced.
     pub async fn adopt(&mut self) {
         for task in self.recorded().await.into_iter().filter(|task| task.exit.is_none()) {
             let process = task.process().hold().unwrap_or_else(|error| {
@@ -268,7 +269,7 @@ impl Supervisor {
         found.tasks
     }
 
-    /// Opens the pipe of a task that an earlier runner started. `None`: an older release started the task, which writes to its log
+    /// Opens the pipe of a task that an earlier runner started. `None`: an older release started the task, so the task writes to its log
     /// directly.
     fn reopen(&self, task: &TaskFile) -> Option<Moving> {
         let reader = pipe::open(&self.means.tasks.folder(task.number()).join(pipe::NAME)).ok()?;
@@ -333,7 +334,8 @@ impl Supervisor {
         true
     }
 
-    /// Returns whether the start is over, whatever its result is. Other calls must not wait for a container that takes long to build.
+    /// Returns `true` if the start has succeeded or failed, and `false` if its container is still being built. The build continues in the
+    /// background, so that it does not delay other calls.
     async fn start(&mut self, request: Request) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {

@@ -29,7 +29,7 @@ const LOOK_AGAIN: Duration = Duration::from_millis(2);
 /// yet, so its process id cannot be the id of another session. This function blocks the calling thread.
 ///
 /// # Errors
-/// We may not kill any of the remaining processes, or some stay even after SIGKILL.
+/// None of the remaining processes can be killed (for example, for lack of permission), or some still run after SIGKILL.
 pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     let mut empty = 0;
     for _ in 0..ROUNDS {
@@ -50,7 +50,7 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
             continue;
         }
         empty = 0;
-        // If we may not kill one of the processes, still kill the others.
+        // If one of the processes cannot be killed, still kill the others.
         let count = left.len();
         let failed: Vec<(u32, io::Error)> = left.into_iter().filter_map(|(pid, started)| Some((pid, kill(pid, started).err()?))).collect();
         if let Some((pid, error)) = failed.first().filter(|_| failed.len() == count) {

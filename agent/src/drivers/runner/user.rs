@@ -9,10 +9,10 @@ use crate::{
 };
 use std::{fs, io, ops::RangeInclusive};
 
-/// The users as which a node's tasks run.
+/// Which users a node's tasks run as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Users {
-    /// As the user of this process. If that is root, `user` in a service's declaration changes it.
+    /// Tasks run as the user of this process. If that user is root, a service can choose another one with `user` in its declaration.
     Ours,
     /// The tasks of each service have a user of their own, so that they can neither read nor disturb the daemon or other services.
     OnePerService {
@@ -84,8 +84,8 @@ impl User {
     }
 
     /// The identity that a child must take on, if our effective uid is `own_uid`. Only root can switch to another user. Without root, tasks
-    /// run only as our own user ([`find`] refuses others), which each child already has. `None` then, because setgroups(2) needs CAP_SETGID
-    /// even to set the same groups again.
+    /// run only as our own user ([`find`] refuses others), and each child inherits that user. In that case this returns `None`, because
+    /// setgroups(2) needs CAP_SETGID even to set the same groups again.
     pub fn to_become(&self, own_uid: u32) -> Option<Identity> {
         (own_uid == 0).then(|| self.identity.clone())
     }

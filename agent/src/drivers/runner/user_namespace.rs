@@ -1,8 +1,8 @@
-//! Lets an ordinary user do what only root may do with files of many users, in a user namespace (user_namespaces(7)).
+//! Uses a user namespace (user_namespaces(7)) to let an ordinary user handle files of many owners, which normally needs root.
 //!
 //! The files of an image belong to many users, and its programs change their user. Both need root. /etc/subuid and /etc/subgid give each
-//! ordinary user a range of further ids, which nobody else has. In the namespace, our user has the id 0, and these ids are 1, 2 and so on.
-//! Outside of the namespace, our user has no more rights than before.
+//! ordinary user a range of additional ids that no other user has. In the namespace, our user has the id 0, and these ids are 1, 2 and so
+//! on. Outside of the namespace, our user has no more rights than before.
 //!
 //! Only the programs `newuidmap` and `newgidmap` may write such a table of ids (newuidmap(1)).
 
@@ -52,7 +52,7 @@ struct Range {
     count: u32,
 }
 
-/// The ids of this process's user, and the programs that give them to a process.
+/// The id ranges of this process's user, and the programs that map them into a process's user namespace.
 pub struct Ids {
     tables: [(Kind, PathBuf, Vec<String>); 2],
 }
@@ -136,7 +136,7 @@ fn first_free(text: &str) -> u32 {
     lines(text).map(|(_, range)| range.first.saturating_add(range.count)).chain([100_000]).max().unwrap_or(100_000)
 }
 
-/// The arguments of `newuidmap` after the process: id inside, id outside, count; and so on.
+/// The arguments of `newuidmap` that follow the pid. Each range has three: the id inside the namespace, the id outside, and the count.
 fn table(own: u32, ranges: &[Range]) -> Vec<String> {
     let mut inside = 1_u32;
     let mut numbers = vec![0, own, 1];
@@ -210,7 +210,7 @@ pub fn delete(folder: &Path) -> io::Result<()> {
 
 /// Runs `rm` in a user namespace. This process may have several threads, so it cannot enter the namespace itself.
 fn delete_as_root(folder: &Path) -> io::Result<()> {
-    // `rm` runs in another folder.
+    // Make the path absolute, because `rm` runs with `/` as its working directory.
     let folder = std::path::absolute(folder)?;
     let rm = find_program("rm").ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the program `rm` is missing"))?;
     let null = File::options().read(true).write(true).open("/dev/null")?;

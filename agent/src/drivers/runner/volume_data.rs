@@ -1,4 +1,4 @@
-//! The data of volumes without a container: how much there is, its deletion, and new data that a person imports.
+//! Works on the data of volumes without starting a container: measures it, deletes it, copies it, or imports new data.
 
 use super::{
     container::volumes,
@@ -16,8 +16,8 @@ use std::{
     path::Path,
 };
 
-/// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full name. `size`: that of a volume
-/// which is filled.
+/// Carries out one request and answers it. `runner`: the runner's folder. `name`: the volume's full name. `size`: the size of the new
+/// volume, for `VolumeWork::Fill`.
 ///
 /// # Errors
 /// The connection broke, or the process that fills a volume cannot be started.
@@ -48,7 +48,7 @@ pub(super) async fn serve(
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
             let status = copying::copy(runner, stream, path.into_os_string(), number, messages).await?;
-            // The daemon notices that the connection ends early.
+            // No answer is needed after a failure: the daemon notices that the connection ends early.
             if let Some(status) = status {
                 log::warn!("the process that copies volumes has failed ({status:?})");
             }

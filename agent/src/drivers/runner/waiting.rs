@@ -6,10 +6,11 @@ use async_channel::Receiver;
 use futures_lite::FutureExt;
 use std::{path::Path, time::Duration};
 
-/// The process `discod links` opens the links of a new task within a fraction of a second. If it is missing, the daemon starts it again.
+/// The process `discod links` opens the links of a new task within a fraction of a second. If that process is not running, the daemon
+/// starts it again.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
 
-/// Waits until the task's links are open. Returns at once if it has none. `opened`: gets a message when they are.
+/// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.
 pub async fn until_open(task: &TaskFile, opened: Receiver<()>) {
     if task.order.spec.links.is_none() {
         return;

@@ -3,7 +3,7 @@
 //!
 //! A task is over when none of its processes is left, not when its first one has ended. For example, the shell of `sh -c "server; true"`
 //! ends at once when it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
-//! stop signal once (in a container, only the first process if it handles the signal), and time to end.
+//! stop signal once, and then has time to end. In a container whose first process handles the signal, only that process gets it.
 
 use super::{
     cgroup::{self, Cgroups},
@@ -43,16 +43,16 @@ const SWEEP_AGAIN: Duration = Duration::from_secs(5);
 /// longest one.
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
-/// How many times in a row the first process of a container must be its only one before it is killed. Between two commands, a shell
-/// is alone for a moment.
+/// The first process of a container is killed when this many searches in a row find no other process. One search is not enough, because a
+/// shell has no children for a moment between two commands.
 const ALONE_LOOKS: u32 = 2;
-/// When a task has ended, how long to wait at most until its last output is in its log, before its end is reported.
+/// The longest time to wait for an ended task's last output to reach its log. The task's end is reported after this wait.
 const LAST_WORDS: Duration = Duration::from_millis(500);
-/// For how many tasks we may search processes at the same time. The limit keeps helper threads free for other work.
+/// Limits how many searches for a task's processes run at the same time. The limit keeps helper threads free for other work.
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
-/// `Stopping::signal` of a task that waits for its callers.
+/// The value of `Stopping::signal` while the task is draining: it gets no signal until its callers are done.
 const NO_SIGNAL_YET: i32 = 0;
 
 /// A request to end the task.
@@ -99,7 +99,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// Continues a stop that began before this program ran.
+    /// Resumes a stop that an earlier runner, or this runner's previous program, has begun.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
         let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
@@ -114,14 +114,14 @@ impl Stop {
     }
 }
 
-/// The time on the clock that `Instant` uses. All processes have the same one until the next boot.
+/// The time on the clock that `Instant` uses. All processes share this clock until the next boot.
 fn monotonic() -> Duration {
     let now = clock_gettime(ClockId::Monotonic);
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// Waits until no task is being reaped, and keeps it so until the result is dropped. If the process became another program between the
-/// reaping of a task and its record, the task's exit code would be lost.
+/// Waits until no task is being reaped, and blocks further reaping until the result is dropped. If the runner replaced its program after
+/// reaping a task but before updating the task's record, the exit code would be lost.
 pub(super) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     let mut all = Vec::new();
     for _ in 0..SEARCHES_MAX {
@@ -201,7 +201,8 @@ impl Watched {
         StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
     }
 
-    /// Waits until the task has no callers or the time is over. Returns the wish for the signal, or the event that has ended the wait.
+    /// Waits until the task has no callers or the time is over. Then returns a stop request without `drains`, so that the signal is sent.
+    /// If another event ends the wait earlier, returns that event.
     async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopWish) -> Event {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
@@ -217,8 +218,8 @@ impl Watched {
         }
     }
 
-    /// As with Docker, only the first process of a container gets the signal. If it does not handle the signal, the processes that it has
-    /// started get it, and the first one is killed when it is alone.
+    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, the signal goes
+    /// to the processes that it has started. The first process is killed when they have all ended.
     async fn end_container(&self, process: &Async<ProcessHandle>, signal: i32, stop: &mut Stop) {
         if container::hears(self.task.pid, signal) {
             if let Err(error) = process.get_ref().signal(signal) {
@@ -236,7 +237,7 @@ impl Watched {
                 sweep::signal_each(&others, signal, None);
                 signalled = true;
             }
-            // The caller notices each of these itself: the time is over, the process has ended, or there is another request.
+            // Return if the time is over, the process has ended, or there is another request. The caller detects and handles each case.
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if over || process.get_ref().wait(Duration::ZERO).unwrap_or(true) || !self.wishes.is_empty() {
                 return;
@@ -247,7 +248,7 @@ impl Watched {
         stop.deadline = Some(Instant::now());
     }
 
-    /// Records the stop in case another program takes over before the task has ended.
+    /// Records the stop in case the runner or its program is replaced before the task has ended.
     async fn record_stop(&mut self, stop: &Stop, signal: i32) {
         let Some(deadline) = stop.deadline else { return };
         let until = monotonic() + deadline.saturating_duration_since(Instant::now());
@@ -339,7 +340,7 @@ async fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     helpers::unblock(move || syscall::signal_group(leader, signal)).await
 }
 
-/// How a process ended that is not our child. The kernel knows it only after the parent has reaped the process.
+/// The exit status of a process that is not our child. The kernel reports it only after the parent has reaped the process.
 async fn exit_of_other(process: &ProcessHandle) -> Option<Exit> {
     for wait_ms in [0, 1, 4, 16, 64] {
         async_io::Timer::after(Duration::from_millis(wait_ms)).await;

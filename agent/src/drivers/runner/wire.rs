@@ -22,7 +22,7 @@ use std::{
 
 /// The socket's name in the runner's folder.
 pub const SOCKET: &str = "runner.sock";
-/// The largest messages have a service's declaration and its secrets, or the digests of all layers that a node keeps.
+/// The largest messages contain a service's declaration and its secrets, or the digests of all layers that a node keeps.
 pub const MESSAGE_BYTES_MAX: usize = 4 * SERVICE_SPEC_BYTES_MAX + SECRETS_BYTES_MAX + 40 * NODE_LAYERS_MAX;
 
 /// The facts about the node that each task gets in its environment.
@@ -35,7 +35,7 @@ pub struct NodeInfo {
     /// The host name or address at which others reach this node.
     #[n(2)]
     pub host: String,
-    /// A part of the path of each volume: an earlier cluster of this machine may have had volumes of the same names.
+    /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
     #[n(3)]
     pub cluster: ClusterId,
     /// The path of the device that has all volumes of this node. `None`: they are on the disk of the runner's folder.
@@ -56,7 +56,7 @@ pub struct ExecOrder {
     /// The value of the program's environment variable TERM.
     #[n(3)]
     pub terminal_kind: String,
-    /// The secrets that the task names: the program gets the task's whole environment.
+    /// The secrets that the task uses. They are needed because the program gets the task's whole environment.
     #[n(4)]
     pub secrets: TaskSecrets,
 }
@@ -129,7 +129,7 @@ pub enum Request {
         id: u64,
         #[n(1)]
         call: TaskCall,
-        /// The configuration of the image, with a `Start` of a container.
+        /// The configuration of the image. Set only if `call` is the `Start` of a container.
         #[n(2)]
         image: Option<Box<ImageConfig>>,
     },
@@ -142,8 +142,8 @@ pub enum Request {
     /// The first and only request on a connection of its own. The SHA-256 of the runner's program follows, in hex.
     #[n(4)]
     Program,
-    /// The first and only request on a connection of its own: become this program. [`Renewal`] follows. Only a process with the runner's
-    /// own rights may ask for this.
+    /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
+    /// with the runner's own rights may ask for this.
     #[n(5)]
     Renew {
         /// The program's absolute path.
@@ -153,22 +153,23 @@ pub enum Request {
     /// The first and only request on a connection of its own, from the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
-    /// Unpack a layer of an image. This is the first and only request on a connection of its own. The layer follows, as the registry has
-    /// it, and then [`LayerAnswer`].
+    /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
+    /// form in which the registry stores it, and the runner answers with [`LayerAnswer`].
     #[n(10)]
     Layer {
         /// The digest of the unpacked layer (`diff_id`).
         #[n(0)]
         digest: Digest,
-        /// The size of the layer as it follows.
+        /// The number of bytes of layer data that follow this request.
         #[n(1)]
         bytes: u64,
-        /// The image's layers below this one; the lowest comes first. Folders that the layer does not describe get owner and mode from
-        /// there.
+        /// The image's layers below this one; the lowest comes first. Folders that the layer does not describe get their owner and mode
+        /// from these lower layers.
         #[n(2)]
         below: Vec<Digest>,
     },
-    /// The first and only request on a connection of its own. The layers among `wanted` that are not unpacked follow, as a list of digests.
+    /// The first and only request on a connection of its own. The answer is a list of digests: those layers in `wanted` that are not
+    /// unpacked yet.
     #[n(11)]
     Layers {
         #[n(0)]
@@ -205,7 +206,7 @@ pub enum VolumeWork {
     Look,
     #[n(1)]
     Delete,
-    /// An archive (tar) with the data follows, until the end of the connection in this direction.
+    /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
     #[n(2)]
     Fill,
     /// Copy the volume, or fill it with a copy. `copies::message::ChildOrder` follows, and the answers are `FromChild`.
@@ -235,7 +236,7 @@ pub struct VolumeData {
     pub bytes: u64,
     #[n(3)]
     pub files: u64,
-    /// There is more than was counted.
+    /// Counting stopped early, so the volume holds more than `bytes` and `files` say.
     #[n(4)]
     pub is_partial: bool,
 }
@@ -243,7 +244,7 @@ pub struct VolumeData {
 /// What the processes `discod links` and `discod ingress` need from the runner, because they have no rights of their own.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LinkRequest {
-    /// Start this process if it does not run, with the rights of the daemon.
+    /// Start `discod links` with the rights of the daemon, unless it is running already.
     #[n(0)]
     Begin {
         /// The daemon's data dir.
@@ -253,8 +254,8 @@ pub enum LinkRequest {
         #[n(1)]
         runner: String,
     },
-    /// Let a task connect to these links and ports, and to no others. The program of a new task starts when they are open. If the answer is
-    /// [`LinkAnswer::NodeNetwork`], the asking process opens them, and then closes the connection.
+    /// Let a task connect to these links and ports, and to no others. The program of a new task starts when its links are open. If the
+    /// answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the connection.
     #[n(1)]
     Open {
         #[n(0)]
@@ -266,13 +267,13 @@ pub enum LinkRequest {
         #[n(2)]
         listen: bool,
     },
-    /// Tell the address at which the node reaches a task that has a network of its own.
+    /// Return the address at which the node reaches a task that has a network of its own.
     #[n(2)]
     Find {
         #[n(0)]
         task: TaskNumber,
     },
-    /// Listen on a port of the node, and send the socket. The process itself may not use ports below 1024.
+    /// Listen on a port of the node, and send the socket. The requesting process is not allowed to bind ports below 1024 itself.
     #[n(3)]
     Listen {
         /// An IP address and a port.
@@ -301,7 +302,7 @@ pub enum LinkRequest {
 pub enum LinkAnswer {
     #[n(0)]
     Done,
-    /// The socket follows (`drivers::descriptor`). For `Open`, it belongs to a container that ends with this process.
+    /// The socket follows (`drivers::descriptor`). For `Open`, the socket belongs to a container, which ends when the process `pid` ends.
     #[n(1)]
     Socket {
         #[n(0)]
@@ -310,7 +311,7 @@ pub enum LinkAnswer {
         #[n(1)]
         started: u64,
     },
-    /// The task uses the node's network, and ends with this process.
+    /// The task uses the node's network, and ends when the process `pid` ends.
     #[n(2)]
     NodeNetwork {
         #[n(0)]
@@ -324,8 +325,8 @@ pub enum LinkAnswer {
     /// The reason for the failure, as text for people.
     #[n(4)]
     Refused(#[n(0)] String),
-    /// The task is a container on a node without root. The node reaches it only at these ports of its own, by the port that the task
-    /// declares.
+    /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
+    /// port for each port that the task declares.
     #[n(5)]
     Ports(#[n(0)] BTreeMap<u16, u16>),
 }
@@ -333,7 +334,7 @@ pub enum LinkAnswer {
 /// The answer to [`Request::Renew`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Renewal {
-    /// The new program sends this, when it has found all tasks.
+    /// The new program sends this when it has found all tasks.
     #[n(0)]
     Done,
     /// The reason why the runner keeps its program, as text for people.
@@ -396,7 +397,7 @@ pub async fn send<T: Encode<()>>(stream: &mut (impl AsyncWrite + Unpin), message
     stream.write_all(&framed(message)?).await
 }
 
-/// A message with its length.
+/// Encodes a message and puts its length in front.
 ///
 /// # Errors
 /// The message has 4 GiB or more.

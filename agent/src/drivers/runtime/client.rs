@@ -33,7 +33,7 @@ use std::{
     time::Duration,
 };
 
-/// The wait before the next try to reach the runner: after its connection ended, and after it could not be reached.
+/// How long to wait before connecting to the runner again: `RECONNECT` after a connection has ended, `TRY_AGAIN` after a failed attempt.
 const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 /// After this many failures in a row, report waiting tasks as not started. One or two failures are normal, while an old runner ends.
@@ -139,7 +139,7 @@ impl Client {
         }
     }
 
-    /// Ends tasks that still run with the daemon's rights, from before the service manager started the runner.
+    /// Ends tasks left over from before the service manager ran the runner. Such tasks still run with the daemon's rights.
     async fn end_former(&self) {
         let tasks = self.place.tasks.clone();
         let end = move || {
@@ -272,8 +272,8 @@ impl Client {
         true
     }
 
-    /// After a reconnection, reports only tasks whose state has changed meanwhile. This does not concern open calls: they are repeated, and
-    /// the runner answers them.
+    /// After a reconnection, reports only tasks whose state has changed meanwhile. Unconfirmed calls need no handling here: they are
+    /// repeated, and the runner answers them.
     fn compare(&mut self, states: &BTreeMap<TaskNumber, TaskEvent>) {
         let running: Vec<TaskNumber> = self.known.iter().filter(|(_, runs)| **runs).map(|(number, _)| *number).collect();
         for number in running {

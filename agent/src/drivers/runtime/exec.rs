@@ -26,7 +26,7 @@ use std::{
 /// Makes short connections to the runner.
 pub struct RunnerHandle {
     runner: PathBuf,
-    /// The service manager has started the runner, so it has other rights than this process.
+    /// The service manager has started the runner, so its privileges differ from those of this process.
     is_service: bool,
     places: Arc<Semaphore>,
     place: Place,
@@ -90,7 +90,7 @@ impl RunnerHandle {
     /// # Errors
     /// The runner does not answer.
     pub async fn volume(&self, name: String, number: u64, work: VolumeWork, size: Option<u64>) -> io::Result<VolumeConnection> {
-        // The runner has no work without tasks, and may have ended.
+        // A runner without tasks may have exited, so start it if necessary.
         let _runner = connect(&self.place, self.node.node).await?;
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
         let device = self.node.volumes_device.clone();
@@ -106,12 +106,12 @@ impl VolumeConnection {
     /// Sends a part of the data for a new volume.
     ///
     /// # Errors
-    /// The runner does not want more, and [`VolumeConnection::answer`] says why.
+    /// The runner accepts no more data, and [`VolumeConnection::answer`] says why.
     pub async fn write(&self, data: Vec<u8>) -> io::Result<()> {
         (&self.0).write_all(&data).await
     }
 
-    /// Sends one message, as `wire::send` does, that is encoded already.
+    /// Like `wire::send`, but for a message that is already encoded.
     ///
     /// # Errors
     /// The runner or its child is gone.
@@ -121,7 +121,7 @@ impl VolumeConnection {
         (&self.0).write_all(message).await
     }
 
-    /// The next message, as it is encoded. `None`: the connection has ended.
+    /// The next message, without decoding it. `None`: the connection has ended.
     ///
     /// # Errors
     /// The runner or its child is gone.
@@ -146,7 +146,7 @@ impl VolumeConnection {
 
 impl RunnerHandle {
     /// Gives the runner the program of this process. Does nothing if the runner belongs to the service manager, because then only root may
-    /// replace its program. If it fails, the runner keeps its program, which is no problem for this process.
+    /// replace its program. After a failure, the runner keeps its old program, and this process can still work with it.
     pub async fn renew(&self, programs: &ProgramStore) {
         if self.is_service {
             return;
@@ -157,12 +157,13 @@ impl RunnerHandle {
         }
     }
 
-    /// The SHA-256 of the runner's program, in hex, if only root may replace it. `None`: this process does that itself.
+    /// The SHA-256 of the runner's program, in hex, if the service manager started the runner, so that only root may replace the program.
+    /// `None`: this process replaces the runner's program itself.
     pub async fn program_of_service(&self) -> Option<String> {
         if !self.is_service {
             return None;
         }
-        // A runner that cannot answer has another program than this one.
+        // If the runner cannot answer, assume that its program differs from ours.
         Some(renew::program_of(&self.runner).await.ok().flatten().unwrap_or_else(|| "unknown".into()))
     }
 }

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// How long an image stays at least after its last task, so that a rollback need not fetch it again.
+/// The minimum time for which an image is kept after its last task, so that a rollback need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// Progress is reported in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
@@ -47,8 +47,9 @@ impl Fetches {
         Arc::new(Fetches { images, place, node, spawner, report, used: Mutex::default(), begun: Mutex::default() })
     }
 
-    /// Reports when the runner can start a container of this image, or why not. `version`: the image is for the next version of the task's
-    /// service, and not for the task itself. `files`: images with files from beside cluster.js, which the container needs too.
+    /// Reports when the runner can start a container of this image, or why not. If `version` is set, the image is for that next version of
+    /// the task's service, not for the task itself. `files`: additional images that the container needs; they hold files from the folder of
+    /// cluster.js.
     pub fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
@@ -95,7 +96,7 @@ impl Fetches {
             let tasks = self.place.tasks.clone();
             helpers::unblock(move || container::check(&tasks)).await?;
         }
-        // The download takes most of the time.
+        // The download takes most of the time, so it counts as the first 80 percent.
         self.images.fetch(image, login, |percent| progress(percent / 5 * 4)).await?;
         let digest = image.digest.ok_or("the digest of its image is unknown")?;
         let runner = connect(&self.place, self.node.node).await;
@@ -117,13 +118,14 @@ impl Fetches {
         images.for_each(|digest| used.add(number, digest));
     }
 
-    /// Also cancels the task's fetch: a node fetches few images at a time, and others may wait.
+    /// Forgets which images a task needs. Also cancels its fetches, because a node fetches only a few images at a time, and other fetches
+    /// may be waiting.
     pub fn forget(&self, number: TaskNumber) {
         self.begun().retain(|(task, _), _| *task != number);
         self.used().by_task.retain(|(task, _)| *task != number);
     }
 
-    /// From now on, removes images regularly that no task needs. All tasks on this node must be known.
+    /// Starts to remove unused images at regular intervals. Call this only when all tasks on this node are known.
     pub fn begin_to_clean_up(self: &Arc<Fetches>) {
         let fetches = self.clone();
         let clean_up = async move {
@@ -141,7 +143,7 @@ impl Fetches {
         self.spawner.0.spawn(clean_up).detach();
     }
 
-    /// The daemon cannot look into the folder of a runner that the service manager has started.
+    /// Always true if the service manager started the runner, because the daemon cannot read that runner's folder.
     fn may_have_layers(&self) -> bool {
         let has_some = |folder| fs::read_dir(folder).is_ok_and(|mut entries| entries.next().is_some());
         self.place.service.is_some() || has_some(self.place.tasks.join(layers::FOLDER))
@@ -156,13 +158,14 @@ impl Fetches {
     }
 }
 
-/// The last fetches of each task: for itself, and (`true`) for the next version of its service. Dropping one cancels it.
+/// The latest fetches of each task. The flag is `false` for the task's own image, and `true` for the image of its service's next version.
+/// Dropping a fetch cancels it.
 type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
 
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task has further images if it gets files from beside cluster.js, or is about to be replaced.
+    /// A task needs more than one image if it gets files from the folder of cluster.js, or is about to be replaced.
     by_task: BTreeSet<(TaskNumber, Digest)>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,

@@ -86,7 +86,7 @@ impl Runtime {
     }
 }
 
-/// Whether a task was recorded here and not forgotten.
+/// Whether this folder holds the record of at least one task.
 pub(super) fn has_records(tasks: &Path) -> io::Result<bool> {
     match fs::read_dir(tasks) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),

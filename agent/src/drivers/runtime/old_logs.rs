@@ -1,4 +1,4 @@
-//! Takes over the logs of releases that kept them beside the tasks' records: `tasks/<number>/log`.
+//! Moves logs that earlier releases kept beside the tasks' records (`tasks/<number>/log`) to the folder for logs.
 //!
 //! A task that such a release started writes to its log directly. It continues to write to the same file after the file was moved.
 

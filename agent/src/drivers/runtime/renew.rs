@@ -16,9 +16,10 @@ use std::{
     time::Duration,
 };
 
-/// The runner first runs the new program for a test, then the new program has to find all tasks.
+/// The time limit for replacing the program. In this time, the runner test-runs the new program, and then the new program must find all
+/// tasks.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
-/// The time limit for a question that needs no disk.
+/// The time limit for a request that needs no disk access.
 const TELLS_WITHIN: Duration = Duration::from_secs(5);
 
 /// The result of [`renew`].
@@ -31,11 +32,11 @@ pub enum Renewed {
     NoRunner,
 }
 
-/// Makes the program of this process the program of the runner that listens on `socket`. `own` returns the program's digest, which takes a
-/// moment the first time.
+/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns the program's digest, which
+/// takes a moment the first time.
 ///
 /// # Errors
-/// The runner refuses, or the program has ended before it had found the tasks.
+/// The runner refuses, or the new program exited before it found the tasks.
 pub async fn renew(socket: &Path, own: impl FnOnce() -> io::Result<Digest> + Send + 'static) -> io::Result<Renewed> {
     let Some(stream) = connect(socket).await? else { return Ok(Renewed::NoRunner) };
     let own = helpers::unblock(own).await?;

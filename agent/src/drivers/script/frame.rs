@@ -68,7 +68,7 @@ pub enum Target {
     Hook(String),
     /// `configure(cluster)`, if the script exports it. The answer contains everything declared since the module started to load.
     Configure,
-    /// A function that was passed to `every`, `on` …, numbered in the order of these calls.
+    /// A function that the script registered, for example with `every` or `on`. The functions are numbered in the order of registration.
     Registered(u32),
     /// An expression, or statements, with the module's exports in scope. The answer is the printed value. Without a module,
     /// `cluster` is a cluster with this name and without options.

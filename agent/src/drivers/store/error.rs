@@ -42,7 +42,7 @@ impl StoreError {
     pub(super) fn engine(operation: &'static str, path: &Path, error: impl Into<redb::Error>) -> StoreError {
         match error.into() {
             redb::Error::Corrupted(what) => StoreError::corrupt(path, what),
-            // Only our own check aborts a repair, when redb would have to go back one transaction.
+            // A repair is aborted only by our own callback, which does so when redb would have to roll back one transaction.
             redb::Error::RepairAborted => StoreError::corrupt(path, "the checksums of its newest transaction are wrong"),
             redb::Error::UpgradeRequired(version) => StoreError::corrupt(path, format!("redb file format {version}")),
             redb::Error::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },

@@ -13,7 +13,8 @@ use std::{
 };
 
 const PAGE: u64 = 4096;
-/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it rewrites the file: stop it.
+/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is rewriting the file, so the
+/// write fails.
 const PAGES_MAX: usize = 1024;
 
 #[derive(Debug)]

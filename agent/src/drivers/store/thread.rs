@@ -8,10 +8,10 @@ use std::{
     thread::{Builder, JoinHandle},
 };
 
-/// How many batches may wait while one is written. The replica has one outstanding batch; one more place lets it send the
+/// How many batches may wait while one is written. The replica has one outstanding batch; one more slot in the queue lets it send the
 /// next without waiting.
 const WAITING_MAX: usize = 1;
-/// redb descends trees of a few levels, so this is enough. Unused stack takes no memory.
+/// This stack size is enough, because redb's trees are only a few levels deep. Unused stack takes no memory.
 const STACK_BYTES: usize = 512 * 1024;
 
 /// Sends batches to the store's thread. Dropping it waits for all batches that were sent, and closes the store.

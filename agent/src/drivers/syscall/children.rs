@@ -10,7 +10,7 @@ use std::{
     process::Command,
 };
 
-/// Settings for a child that `Command` does not offer.
+/// Settings for a child process. `Command` has no methods for them.
 #[derive(Debug, Default)]
 pub struct ChildSetup {
     /// Becomes descriptor 3 of the child.
@@ -63,8 +63,8 @@ pub fn take_descriptor_3() -> Option<OwnedFd> {
     take_descriptor(3)
 }
 
-/// Takes a descriptor that the program before this one has left open (execve(2)). `None` if it is not open. Call it once for each number,
-/// at the very start: later, the number may be that of another descriptor.
+/// Takes a descriptor that this process inherited across execve(2). `None` if it is not open. Call it once for each number,
+/// at the very start: later, the number may belong to another descriptor.
 pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
     assert!(number > 2, "0 to 2 belong to std");
     // SAFETY: F_SETFD on a number that is no descriptor only fails.
@@ -73,10 +73,11 @@ pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
     Some(unsafe { OwnedFd::from_raw_fd(number) })
 }
 
-/// Gives up root's rights for those of a user, and all other groups. Call it before the first thread starts: it changes only this thread.
+/// Switches from root to the user and group with this id, and drops all supplementary groups. Call it before the first thread starts: it
+/// changes only this thread.
 ///
 /// # Errors
-/// This process is not root, or the user cannot exist here (`InvalidInput`): a user namespace has only some numbers.
+/// This process is not root, or the user cannot exist here (`InvalidInput`): a user namespace maps only some ids.
 pub fn become_user(number: u32) -> io::Result<()> {
     // SAFETY: the calls change only this process's numbers. An empty list of groups is not read.
     unsafe {

@@ -39,8 +39,8 @@ pub fn own_program() -> io::Result<OwnedFd> {
     Ok(tree)
 }
 
-/// Restricts a tree of mounts that open_tree(2) has copied: with `read_only`, nobody can write to it; without `devices`, its device files
-/// do not work.
+/// Restricts a tree of mounts that open_tree(2) has copied: `read_only` forbids all writes to it, and if `devices` is false, its device
+/// files do not work.
 ///
 /// # Errors
 /// As mount_setattr(2).
@@ -54,7 +54,7 @@ pub fn restrict_mounts(tree: impl AsFd, read_only: bool, devices: bool) -> io::R
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
 
-/// Makes the control group of this process the top group that it sees.
+/// Enters a new cgroup namespace, so that this process sees its own control group as the root.
 ///
 /// # Errors
 /// As unshare(2).
@@ -86,7 +86,7 @@ pub fn socket_option(socket: impl AsFd, level: i32, option: i32, value: &mut [u8
     Ok(length as usize)
 }
 
-/// Lets a socket reach only neighbours, never the other side of a gateway (`SO_DONTROUTE` in socket(7)).
+/// Restricts a socket to directly connected hosts, so that it never sends through a gateway (`SO_DONTROUTE` in socket(7)).
 ///
 /// # Errors
 /// As setsockopt(2).
@@ -98,7 +98,7 @@ pub fn avoid_gateways(socket: impl AsFd) -> io::Result<()> {
         .map(drop)
 }
 
-/// Resets what a program inherits and does not expect: signals that this process ignores or blocks, and its umask.
+/// Resets inherited settings that a new program does not expect: ignored signals, blocked signals and the umask.
 pub fn set_defaults() {
     reset_signals();
     rustix::process::umask(Mode::WGRP | Mode::WOTH);

@@ -1,7 +1,7 @@
 //! Forks a child that waits until the parent has recorded its pid, and only then runs the program.
 //!
-//! std's `Command` cannot do this: it returns only after exec. If the parent dies first, the child reads the end of its pipe
-//! instead of a byte, and exits without starting the program.
+//! std's `Command` cannot do this: it returns only after exec. If the parent dies first, the child reads end-of-file from its pipe instead
+//! of a byte, and exits without starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
 use rustix::{
@@ -31,13 +31,13 @@ pub struct Program {
     pub data_bytes_max: Option<u64>,
     /// 0: the same priority as this process.
     pub nice: i32,
-    /// Its input is a terminal, and signals that people type there go to this program.
+    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C signal the program.
     pub terminal: bool,
-    /// `None`: a plain program of this machine.
+    /// `None`: an ordinary program that runs outside any container.
     pub apart: Option<Apart>,
 }
 
-/// How a process begins that builds a container or enters one.
+/// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
 pub struct Apart {
     /// The program's file, instead of `Program::path`. So the program needs no name in the file system.
@@ -102,7 +102,7 @@ impl HeldChild {
     /// other descriptor of this process, except [`Apart::control`]. `group`: the folder of the control group that the child begins in.
     ///
     /// # Errors
-    /// As pipe(2) and clone3(2). With a `group`, kernels before Linux 5.7 and some sandboxes refuse it.
+    /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if `group` is set.
     pub fn fork(program: &Program, stdio: [&File; 3], group: Option<&File>) -> io::Result<HeldChild> {
         let (wait, go) = io::pipe()?;
         let (failure, tell) = io::pipe()?;
@@ -184,7 +184,7 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer as libc::pid_t) }
 }
 
-/// Waits until a child has ended, and reaps it. `None`: it is no child of this process, or was reaped before.
+/// Waits until a child has ended, and reaps it. `None`: it is not a child of this process, or was reaped before.
 pub fn wait_for(pid: u32) -> Option<Status> {
     let pid = pid_of(pid).ok()?;
     let (_, status) = retry_on_intr(|| waitpid(Some(pid), WaitOptions::empty())).ok()??;
@@ -207,7 +207,7 @@ pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
     strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }
 
-// On 32-bit machines, the system calls for users and groups that `prepare` makes take numbers of 16 bits, and would cut longer ones.
+// On 32-bit machines, the system calls with which `prepare` sets the user and groups take 16-bit ids, and would truncate larger ones.
 const _: () = assert!(size_of::<usize>() == 8, "use the calls with 32-bit numbers here: SYS_setuid32, SYS_setgid32, SYS_setgroups32");
 
 /// Everything the child uses, as plain numbers and pointers.
@@ -284,8 +284,8 @@ impl Raw<'_> {
             done(Step::Limits, unsafe { libc::setpriority(libc::PRIO_PROCESS, 0, self.program.nice) })?;
         }
         if let Some(who) = &self.program.identity {
-            // Not libc's functions: they change all threads, and take a lock for that. Another thread may have held this lock at the fork,
-            // and the child would wait for it for ever. The child has only one thread, so the system calls are enough.
+            // Use raw system calls, because libc's wrappers change all threads and take a lock to do so. Another thread may have held this
+            // lock at the fork, and the child would wait for it for ever. The child has only one thread, so the system calls are enough.
             // SAFETY: as above; `groups` holds as many numbers as its length says.
             done_call(Step::Identity, unsafe { libc::syscall(libc::SYS_setgroups, who.groups.len(), who.groups.as_ptr()) })?;
             // SAFETY: as above.
@@ -299,7 +299,7 @@ impl Raw<'_> {
     }
 
     /// Must run before the wait. Otherwise this child would keep the pipe of another waiting child open, and that child
-    /// would never see the pipe's end.
+    /// would never read end-of-file from it.
     fn close_others(&self) -> Result<(), Step> {
         let (file, control) = self.apart.unwrap_or((self.wait, self.tell));
         let mut kept = [self.wait, self.tell, file, control].map(libc::c_int::unsigned_abs);

@@ -1,7 +1,8 @@
 //! The first process of a container that has `init`: less than 200 bytes of code, and no library.
 //!
-//! It reaps all processes that have lost their parent, passes signals on to its child, and ends with the child's exit code. This code is
-//! only data of `discod`. `become_init` makes a program of it, so this process needs no more than a few pages of memory.
+//! It reaps all processes that have lost their parent, passes signals on to its child, and ends with the child's exit code. `discod` never
+//! runs this code itself, but only stores it as data. `become_init` wraps it in a tiny executable, so the init process needs only a few
+//! pages of memory.
 
 use super::check;
 use rustix::fs::MemfdFlags;
@@ -149,7 +150,8 @@ const HEADERS: u64 = 64 + 56;
 /// The machine's number in an ELF file.
 const MACHINE: u16 = if cfg!(target_arch = "x86_64") { 62 } else { 183 };
 
-/// Replaces this process's program by the one above, which takes care of `child`. Returns only if that fails.
+/// Replaces this process's program with the init program above, which forwards signals to `child` and waits for it. Returns only if that
+/// fails.
 pub fn become_init(child: u32) -> io::Error {
     let run = || {
         let mut file = File::from(rustix::fs::memfd_create("init", MemfdFlags::CLOEXEC)?);

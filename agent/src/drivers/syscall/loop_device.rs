@@ -43,7 +43,8 @@ pub fn free_loop_device(control: &File) -> io::Result<i32> {
     check(unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE as _) })
 }
 
-/// Gives a loop device its file, until the last user closes or unmounts the device. The file's data is not cached a second time.
+/// Attaches a file to a loop device until the last user closes or unmounts the device. Uses direct I/O, so that the file's data is not
+/// cached twice.
 ///
 /// # Errors
 /// `EBUSY`: the device has a file already.

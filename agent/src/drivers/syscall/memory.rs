@@ -7,10 +7,11 @@ use std::{io, sync::Once, time::Duration};
 
 /// Reduces the process's memory use. Call it first in `main`.
 ///
-/// It disables transparent huge pages. Where the kernel uses them by default (as on Debian), the first byte in an aligned 2
-/// MiB range can take the whole 2 MiB, for example in a thread's stack. Tasks get the kernel's default back.
+/// It disables transparent huge pages. Where the kernel uses them by default (as on Debian), touching one byte of an aligned 2 MiB range
+/// can allocate the whole 2 MiB, for example in a thread's stack. Tasks get the kernel's default back.
 ///
-/// It also tunes glibc, which by default keeps most freed memory: one arena, small free lists, and large blocks directly from the kernel.
+/// It also tunes glibc, which by default keeps most freed memory. Afterwards glibc uses one arena, keeps little free memory, and gets large
+/// blocks directly from the kernel.
 pub fn tune_memory() {
     set_huge_pages(false);
     #[cfg(target_env = "gnu")]
@@ -38,7 +39,7 @@ pub fn trim_allocator() {
     }
 }
 
-/// Stack that is kept for the functions that release the rest. It is far more than they need.
+/// How much stack below the current frame `release_stack` keeps for the functions that it calls. This is far more than they need.
 const STACK_KEPT_BYTES: usize = 16 * 1024;
 
 /// Returns stack pages of the main thread that an earlier deep call had used. Does nothing on other threads.
@@ -61,7 +62,7 @@ pub fn release_stack() -> io::Result<()> {
     check(unsafe { libc::madvise(stack.start as *mut libc::c_void, end - stack.start, libc::MADV_DONTNEED) }).map(drop)
 }
 
-/// Returns memory to the kernel that this process does not need while it waits: free memory of the allocator, and code that has run.
+/// Releases memory that this process does not need while it waits: the allocator's free memory, and the mapped pages of its code.
 pub fn give_back_memory() {
     trim_allocator();
     if let Err(error) = release_code_pages() {
@@ -72,7 +73,7 @@ pub fn give_back_memory() {
 /// Size of the blocks of code pages that are mapped again together; see [`release_code_pages`].
 const CODE_CHUNK_BYTES: usize = 16 * 1024;
 
-/// How often a busy node unmaps its code pages. Code that still runs comes back by a few hundred page faults.
+/// How often a busy node unmaps its code pages. Mapping the code that is still in use again costs a few hundred page faults.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
 /// Unmaps the code and constants of our own binary, because much of it runs once and then not again for a long time. The

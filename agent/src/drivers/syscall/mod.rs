@@ -1,4 +1,4 @@
-//! Linux features that std does not offer, and with them all `unsafe` code of the crate.
+//! Wraps Linux features that std does not offer. All `unsafe` code of the crate is in this module.
 //!
 //! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` is left where rustix lacks a call, and between fork and exec.
 //! Most functions wrap one kernel or libc call and make no decisions. To review the crate's `unsafe` code, read only this folder
@@ -59,7 +59,8 @@ pub enum Fork {
     Child,
 }
 
-/// Forks this process. Refused if there are other threads: the child would have only this thread, but also the locks that the others hold.
+/// Forks this process. Refused if there are other threads: the child would have only this thread, so locks that the others hold would never
+/// be released.
 ///
 /// # Errors
 /// As fork(2), or there are other threads.
@@ -101,7 +102,7 @@ pub fn replace_stdio(fd: impl AsFd, number: RawFd) -> io::Result<()> {
 pub struct ProcessHandle(OwnedFd);
 
 impl ProcessHandle {
-    /// Opens the process `pid` that started at `started` (see [`process_started`]). `None` if it has ended, also if it is a zombie.
+    /// Opens the process `pid` that started at `started` (see [`process_started`]). `None` if it has ended or is a zombie.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -153,7 +154,7 @@ impl ProcessHandle {
 }
 
 impl ProcessHandle {
-    /// How the process ended, also if it was not our child. `None`: it still runs, its parent has not reaped it yet, or the kernel
+    /// How the process ended, even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or the kernel
     /// cannot tell (before Linux 6.15).
     pub fn status(&self) -> Option<Status> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
@@ -167,7 +168,7 @@ impl ProcessHandle {
             exit_code: i32,
         }
         const PIDFD_INFO_EXIT: u64 = 1 << 3;
-        // _IOWR(PIDFS_IOCTL_MAGIC, 11, struct pidfd_info): the kernel writes as many bytes as the number says.
+        // _IOWR(PIDFS_IOCTL_MAGIC, 11, struct pidfd_info): the request number encodes how many bytes the kernel writes.
         const PIDFD_GET_INFO: u64 = (3 << 30) | ((size_of::<Info>() as u64) << 16) | (0xff << 8) | 11;
         let mut info = Info { mask: PIDFD_INFO_EXIT, ..Info::default() };
         // SAFETY: the kernel reads and writes at most `size_of::<Info>()` bytes of the structure, all of which may have any value.
@@ -402,7 +403,7 @@ pub fn lower_priority(nice: i32) -> io::Result<()> {
     Ok(process::setpriority_process(None, nice)?)
 }
 
-/// Whether the other end of a socket was closed, also if there is something left to read.
+/// Whether the other end of a socket was closed, even if there is still data to read.
 ///
 /// # Errors
 /// As poll(2).
@@ -423,10 +424,10 @@ pub enum Ready {
     Write,
 }
 
-/// Waits until one of the descriptors is ready or the time is over. Returns which ones are ready; `None` never is.
+/// Waits until one of the descriptors is ready or the time is over. Returns which ones are ready. An entry that is `None` is never ready.
 ///
 /// # Errors
-/// As poll(2). A signal only ends the wait early.
+/// As poll(2). A signal is not an error: it only ends the wait early.
 pub fn poll<const N: usize>(wanted: [Option<(BorrowedFd<'_>, Ready)>; N], timeout: Duration) -> io::Result<[bool; N]> {
     let watched = |(fd, ready)| PollFd::from_borrowed_fd(fd, if ready == Ready::Read { PollFlags::IN } else { PollFlags::OUT });
     let mut polled: heapless::Vec<PollFd<'_>, N> = wanted.into_iter().flatten().map(watched).collect();

@@ -3,7 +3,7 @@
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::io;
 
-/// Gives this process its own mounts, host name, System V IPC and a network without any connection (unshare(2)). Call it while the process
+/// Gives this process its own mounts, host name and System V IPC, and an isolated network (unshare(2)). Call it while the process
 /// has one thread.
 ///
 /// # Errors

@@ -1,5 +1,5 @@
-//! One task's log. The mover appends to the file `log`. From time to time it looks at the log's length. If the length has changed, the file
-//! `times` records this look: the time, and the length at that time.
+//! One task's log. The mover appends to the file `log`. From time to time it looks at the log's length. If the length has changed, the
+//! mover adds a record to the file `times`. Such a record is called a look, and holds the time and the length at that time.
 //!
 //! The time of a line is the time of the first recorded look after the whole line was written. For new lines, this is at most a fraction
 //! of a second late. Older lines get later times, because some of the older looks are deleted.
@@ -113,7 +113,7 @@ impl LogFile {
     fn shorten(&self) -> io::Result<()> {
         let file = plain_file::open_with(OpenOptions::new().read(true).write(true), &self.log)?;
         let length = file.metadata()?.len();
-        // Count from the first byte that takes space on the disk, not from the first one that is read.
+        // Measure from the first byte that still takes disk space. Readers may start later than that (see `WINDOW_BYTES`).
         if length - syscall::data_from(&file, 0)?.unwrap_or(length).min(length) <= limits::TASK_LOG_BYTES_MAX {
             return Ok(());
         }
@@ -146,11 +146,11 @@ fn look_of(bytes: &[u8]) -> Look {
     Look { at_ms: number(&bytes[..8]), length: number(&bytes[8..]) }
 }
 
-/// The offset of the first byte of a log that is read: after the part that was punched out, and among the newest `WINDOW_BYTES`.
+/// The offset at which readers start to read a log. It is after the part that was punched out, and within the newest `WINDOW_BYTES`.
 pub fn begin(file: &File) -> io::Result<u64> {
     let length = file.metadata()?.len();
     let window = length.saturating_sub(WINDOW_BYTES);
-    // From here to the end of the file there is only a hole, so there is nothing to read.
+    // If there is only a hole from `window` to the end of the file, there is nothing to read.
     let Some(at) = syscall::data_from(file, window)? else { return Ok(length) };
     if at == 0 {
         return Ok(0);

@@ -74,7 +74,8 @@ impl Reader {
             let id = format!("{}.{}", kept.service, kept.number.0);
             let asked = self.wanted.task.is_empty() || self.wanted.task == id || self.wanted.task == kept.number.0.to_string();
             if kept.service == self.wanted.service && asked {
-                // This fails if the task was forgotten after its log was listed, or has not written anything yet. The next listing may find it.
+                // This fails if the task was forgotten after its log was listed, or has not written anything yet.
+                // The next listing may find it.
                 let Ok(cursor) = Cursor::open(id, &kept, &self.wanted) else { continue };
                 self.cursors.push(cursor);
             }
@@ -125,8 +126,8 @@ impl Cursor {
         let file = plain_file::open(&source.log)?;
         let (looks, begin) = (source.looks()?, file::begin(&file)?);
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
-        // Skip lines that ended before `since_ms`. Stop at the first look that is not older: if a clock was set back, later
-        // looks may be older again.
+        // Skip lines that ended before `since_ms`. Stop at the first look at or after `since_ms`, because later looks may have earlier
+        // times again if the clock was set back.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
             // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
@@ -134,7 +135,7 @@ impl Cursor {
         Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
     }
 
-    /// Whether the log was deleted and is read to its end. Then its unfinished last line will never get a line feed.
+    /// Whether the log was deleted and has been read to its end. Then its unfinished last line will never get a line feed.
     fn is_over(&self) -> bool {
         self.head.is_none() && self.file.metadata().is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
     }

@@ -45,7 +45,7 @@ pub struct KeptLog {
 /// The folder with all logs.
 pub struct Logs {
     folder: PathBuf,
-    /// Has one permit for each additional reader that may follow logs.
+    /// Limits how many readers follow logs at the same time.
     followers: Arc<Semaphore>,
     /// Only one piece of work on the log files runs at a time: work that hangs on a bad disk must not occupy all helper threads.
     turn: Arc<Semaphore>,

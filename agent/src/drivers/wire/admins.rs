@@ -11,7 +11,8 @@ use crate::model::{
 use proto::v1;
 use tonic::Status;
 
-/// Builds the request to the replica for a new administrator. The node that the caller asked has already checked the certificate request.
+/// Builds the request that asks the replica to add an administrator. The node that first received the call has already checked the
+/// certificate request.
 ///
 /// # Errors
 /// `invalid`: `by` cannot be decoded.

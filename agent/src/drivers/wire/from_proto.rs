@@ -205,7 +205,7 @@ fn settings(change: v1::ConfigureRequest) -> Result<SettingsChange, Status> {
         replace_after_ms: change.replace_after_ms,
         below_min,
         notify: change.notify,
-        // Only cluster.js can have the functions for this, so client.js does not set it.
+        // client.js cannot set `dns`, because only cluster.js can define the functions that manage DNS records.
         dns: None,
         launch: (!change.launch.is_empty()).then(|| launch(change.launch)).transpose()?,
         certificates: change.certificates.map(|authority| CertificateAuthority::new(&authority.url, authority.root)),

@@ -1,4 +1,4 @@
-//! Converts between protobuf and `model`, in both directions, writes the status as JSON, and names refusals.
+//! Converts between protobuf and `model`, in both directions, writes the status as JSON, and defines how refusals are reported.
 //!
 //! The services (`api`) and the links to other nodes (`peers`) both use protobuf. This module has the code that both need, so that they do
 //! not import each other.

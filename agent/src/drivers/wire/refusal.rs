@@ -24,7 +24,7 @@ pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
 
-/// The refusal of a node that is in no cluster yet. It names the node's id.
+/// The refusal that a node returns while it belongs to no cluster yet. The message contains the node's id.
 pub fn unformed(node: NodeId) -> Status {
     refuse("unformed", format!("node {node} belongs to no cluster yet"))
 }
@@ -39,8 +39,8 @@ pub fn code_of(status: &Status) -> &str {
     status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
-/// Metadata key of a refusal that concerns the node which forwarded the request, not the original caller: that node is no manager any more.
-/// The caller can ask another node.
+/// Metadata key that marks a refusal as concerning the forwarding node, not the original caller: the forwarding node is no longer a
+/// manager. The caller can ask another node.
 const OF_FORWARDING_NODE: &str = "disco-messenger";
 
 /// Marks a refusal as concerning the forwarding node.

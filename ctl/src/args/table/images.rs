@@ -1,4 +1,4 @@
-//! The commands for images that the cluster has without a registry.
+//! The commands for images that are pushed directly to the cluster, without a registry.
 
 use super::{Command, STALE, Spec, may_have, needs};
 

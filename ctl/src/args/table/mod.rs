@@ -73,7 +73,7 @@ pub enum Command {
     Recover {
         consent: Option<String>,
     },
-    /// The file that gets the cluster's own backup.
+    /// The file to which the backup of the cluster's state is written.
     Backup(String),
     Restore {
         file: String,
@@ -126,7 +126,7 @@ pub enum Command {
         command: Vec<String>,
         terminal: bool,
     },
-    /// `command`: empty for the service's own. `terminal`: as for `Exec`.
+    /// `command`: if empty, the service's own command runs. `terminal`: as for `Exec`.
     Run {
         service: String,
         command: Vec<String>,
@@ -261,7 +261,7 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
     flags(spec).find(|f| is(f))
 }
 
-/// The error for words that are no command. If a command is similar, the hint suggests it.
+/// The error for words that do not name a command. If a command is similar, the hint suggests it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
     let failure = Failure::error(format!("there is no command `{all}`"));

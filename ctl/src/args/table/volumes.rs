@@ -12,7 +12,7 @@ pub enum VolumeCommand {
     Inspect {
         name: String,
     },
-    /// `from`: a folder, or `docker:` and the name of a volume of Docker.
+    /// `from`: a folder, or `docker:` and the name of a Docker volume.
     Import {
         name: String,
         from: String,
@@ -44,7 +44,7 @@ pub enum VolumeCommand {
         to: Option<String>,
         yes: bool,
     },
-    /// `to`, `new_name`, `at`: only for copies.
+    /// `to`, `new_name` and `at` apply only when the volume is restored from a copy.
     Restore {
         name: String,
         to: Option<String>,

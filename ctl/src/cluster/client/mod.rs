@@ -55,7 +55,7 @@ impl TimeLimits {
 
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The request was refused, so nothing was changed. Or it has failed, and the client must not repeat it (`eval`, `exec`).
+    /// Either the request was refused and nothing was changed, or it failed and is not safe to repeat (`eval`, `exec`).
     #[error("{why}")]
     Refused { code: Code, why: String },
     /// No node answered in time. If the request was a write, the cluster may have applied it.
@@ -164,7 +164,8 @@ pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
     addresses.into_iter().filter(|address| !address.is_empty() && seen.insert(address.clone())).collect()
 }
 
-/// Where a client outside of the provider's network reaches these managers. `None`: the leader does not know that of all of them.
+/// The addresses at which a client outside the provider's network reaches these managers. `None`: the leader does not know all of these
+/// addresses yet.
 ///
 /// The cluster's own address is in the list even if a worker has it now, because it is the only address that never changes.
 fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
@@ -378,7 +379,7 @@ impl Client {
                     Some(Err(status)) => {
                         let why = status.message();
                         let unreachable = format!("cannot reach {}: ", endpoint.address);
-                        // If the only address is a worker's socket, do not wait long: the worker will hardly become a manager soon. If
+                        // If the only address is a worker's socket, do not wait long: the worker is unlikely to become a manager soon. If
                         // there are several addresses, another one may belong to a manager.
                         let is_worker = matches!(self.key, Key::Socket) && code_of(&status) == "not_a_manager";
                         reached |= !why.starts_with(&unreachable) && !is_worker;
@@ -412,7 +413,7 @@ fn worth_another_try(status: &Status) -> bool {
     passing.contains(&status.code()) && !limit
 }
 
-/// The node has answered with another kind of result than the request asks for.
+/// The error for an answer whose type does not match the request.
 pub fn mismatched() -> CallError {
     CallError::Refused { code: Code::Internal, why: "internal error: the answer belongs to another request".into() }
 }

@@ -28,7 +28,8 @@ impl Client {
         answer.map_err(explained)
     }
 
-    /// Call this before a request that an older release would apply to its only project.
+    /// Checks that the cluster supports several projects, unless `project` is the first one. Call this before a request that an older
+    /// release would wrongly apply to its only project.
     ///
     /// # Errors
     /// The cluster knows only one project, or no node answers.
@@ -48,8 +49,8 @@ pub fn query(project: &Project, asked: Query) -> read_request::Query {
     }
 }
 
-/// An older node does not know the field with the request, and says that the request is missing. This function replaces the node's message
-/// with the real reason.
+/// An older node does not know the protobuf field that holds the request, so it reports the request as missing. This function replaces the
+/// node's message with the real reason.
 fn explained(error: CallError) -> CallError {
     match error {
         CallError::Refused { code, why } if why.ends_with("cannot be `missing`") => CallError::Refused { code, why: TOO_OLD.into() },

@@ -51,7 +51,8 @@ impl Client {
     }
 
     /// Asks a manager that has lost its majority to continue without the managers in `lost`. If `lost` is empty, the manager only
-    /// reports from which state it would continue. After it has continued it has a leader, so it refuses a repeated request.
+    /// reports from which state it would continue. After a successful recovery the manager has a leader again, so it refuses a repeated
+    /// request.
     pub async fn recover(&mut self, lost: Vec<String>) -> Result<v1::RecoverReply, CallError> {
         self.call(|mut grpc| {
             let request = v1::RecoverRequest { lost: lost.clone() };
@@ -60,12 +61,12 @@ impl Client {
         .await
     }
 
-    /// Opens a stream with the cluster's own backup, which contains the log entry `index`.
+    /// Opens a stream with a backup of the cluster's state. The backup includes the log entry `index`.
     pub async fn backup(&mut self, index: u64) -> Result<Streaming<v1::BackupPiece>, CallError> {
         self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
     }
 
-    /// Gives the content of a backup to a new cluster, which is going to have this many nodes. The client can repeat the request.
+    /// Gives the content of a backup to a new cluster, which will have `nodes` nodes. The client can repeat the request.
     pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
         let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
@@ -86,8 +87,8 @@ impl Client {
         .await
     }
 
-    /// Asks what would change if the cluster applied these modules, or the previous modules again. The request changes nothing, so the
-    /// client can repeat it.
+    /// Asks what would change if the cluster applied these modules, or rolled back to the previous ones. The request changes nothing, so
+    /// the client can repeat it.
     pub async fn plan(&mut self, asked: v1::PlanRequest) -> Result<v1::PlanReply, CallError> {
         self.call_for(PLAN_MAX, worth_another_try, |mut grpc| {
             let request = slow(asked.clone(), PLAN_MAX);
@@ -120,7 +121,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await
     }
 
-    /// Asks which image the registry has now under the name that this service uses.
+    /// Asks which image the service's image name currently refers to in the registry.
     pub async fn newest_image(&mut self, service: &str) -> Result<v1::NewestImageReply, CallError> {
         self.call_for(REGISTRY_MAX, worth_another_try, |mut grpc| {
             let request = slow(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
@@ -144,7 +145,8 @@ impl Client {
         .await
     }
 
-    /// Opens a connection to a port of a task. `start` names both. As for `push_image`, put nothing into `pieces` before the first reply.
+    /// Opens a connection to a port of a task. `start` names the task and the port. As for `push_image`, put nothing into `pieces` before
+    /// the first reply.
     pub async fn tunnel(
         &mut self,
         start: &v1::TunnelPiece,

@@ -44,7 +44,7 @@ pub struct Kept {
 }
 
 impl Asked {
-    /// Whether [`Variables::keep`] must take the leader's answer.
+    /// Whether the leader's answer must be passed to [`Variables::keep`].
     pub fn declares(&self) -> bool {
         !self.names.is_empty()
     }
@@ -140,7 +140,8 @@ fn declared(tokens: &[Token]) -> Vec<String> {
         _ => return Vec::new(),
     }
     let (mut names, mut depth) = (Vec::new(), 0);
-    // Within a value: how many brackets were open when the value began. The words of a value declare nothing.
+    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer declare
+    // nothing.
     let mut value: Option<i32> = None;
     for token in rest {
         match token {

@@ -1,11 +1,10 @@
-//! How much processor time and memory the nodes have used since `disco ui` began, and how many connections and requests they have had; for
-//! at most an hour.
+//! Records the nodes' processor time, memory, connections and requests since `disco ui` started. Keeps at most the last hour.
 
 use proto::v1;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long the page shows a point. With one point every two seconds, these are 1800 points.
+/// How long the page shows a point. With one point every two seconds, that makes 1800 points.
 const KEPT_MS: u64 = 3_600_000;
 
 #[derive(Default)]
@@ -21,7 +20,8 @@ pub struct History {
 struct Counters<const N: usize>(BTreeMap<[String; N], u64>);
 
 impl<const N: usize> Counters<N> {
-    /// How much a counter has grown. After a restart, a node counts from 0 again. What was counted before `disco ui` began is not new.
+    /// How much a counter has grown. After a restart, a node counts from 0 again. The first reading gives 0, because it covers the time
+    /// before `disco ui` started.
     fn growth(&mut self, key: [&String; N], count: u64) -> u64 {
         let before = self.0.insert(key.map(String::clone), count).unwrap_or(count);
         count.checked_sub(before).unwrap_or(count)
@@ -30,7 +30,7 @@ impl<const N: usize> Counters<N> {
 
 struct Point {
     at_ms: u64,
-    /// By the node's name: how much of its processors it uses, in percent, and its memory in bytes.
+    /// For each node, by name: its processor use in percent of all its processors, and its memory use in bytes.
     nodes: BTreeMap<String, (u64, u64)>,
     /// New connections over all links.
     connections: u64,
@@ -39,7 +39,7 @@ struct Point {
 }
 
 impl History {
-    /// `percent`: how much of one processor a node uses, by its id.
+    /// `percent` takes a node's id and returns the node's processor use, in percent of one processor.
     pub fn add(&mut self, at_ms: u64, usage: &v1::UsageReply, percent: impl Fn(&str) -> Option<u64>) {
         let answered = || usage.nodes.iter().filter(|node| node.answered);
         let one = |node: &v1::NodeUsage| {

@@ -1,8 +1,8 @@
 //! `disco ui`: the cluster in the person's browser.
 //!
 //! This process reads the cluster's state and serves one page, so the nodes need no web server. The page is at an address with a random
-//! part, because other users of this machine can connect to the port, too. The browser runs no script but ours: the page's policy names it
-//! by a number that changes with each start.
+//! part, because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content
+//! Security Policy identifies that script by a nonce, which changes with each start.
 
 mod history;
 
@@ -27,7 +27,7 @@ use std::time::Duration;
 const PAGE: &str = include_str!("page.html");
 const CANNOT: &str = "cannot show the cluster";
 const EVERY: Duration = Duration::from_secs(2);
-/// Older lines of a log that the page gets at first.
+/// How many past log lines the page gets when it opens a log.
 const LOG_LINES: u32 = 200;
 /// How many log lines may wait for the browser.
 const LINES_AHEAD: usize = 64;

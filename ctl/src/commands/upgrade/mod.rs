@@ -42,7 +42,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &wish);
     let (mut steps, mut seen) = (Vec::new(), Vec::new());
-    // A node that cannot be called must not block the others: it may have an older release, which does not call back.
+    // A node that does not accept connections must not block the upgrade of the others. Such a node may run an older release, which cannot
+    // open the connection itself.
     let mut skipped = Vec::new();
     let mut skip = |node: &v1::Node, failure: Failure| {
         progress.line(failure.in_one_line());

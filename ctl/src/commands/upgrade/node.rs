@@ -27,7 +27,7 @@ pub struct Target {
     pub sha256: String,
     /// `None`: the node has the program already.
     pub program: Option<Rc<Program>>,
-    /// Whether this is the program before the last upgrade.
+    /// Whether this is the program that the node ran before the last upgrade.
     pub returns: bool,
 }
 
@@ -93,7 +93,7 @@ pub async fn replace(
     Ok(not_compared)
 }
 
-/// Ends the trial that an interrupted upgrade has left: the node runs its old program again.
+/// Ends a trial that an interrupted upgrade left running, so that the node runs its old program again.
 ///
 /// # Errors
 /// The node does not come back in time, or cannot be asked.

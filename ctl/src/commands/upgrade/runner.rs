@@ -1,4 +1,4 @@
-//! Replaces the program of the process that runs a node's tasks (`discod runner`), where only root may do that.
+//! Replaces the program of the process that runs a node's tasks (`discod runner`), on machines where only root may replace it.
 //!
 //! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the
 //! machines, as it did when it installed them.
@@ -21,8 +21,8 @@ pub struct Wanted {
     pub program: Option<Rc<Program>>,
 }
 
-/// Replaces the program on each node whose runner belongs to root and has another program. If that fails on a node, continues with the
-/// others.
+/// Replaces the runner's program on each node where the runner belongs to root and does not run the wanted program. If that fails on a
+/// node, continues with the others.
 ///
 /// # Errors
 /// The program was not replaced everywhere.
@@ -48,7 +48,7 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     let site = site_of(&cluster.provider)?;
     let (mut failures, mut advice) = (Vec::new(), BTreeMap::<String, Vec<String>>::new());
     for Wanted { node, sha256, program } in old {
-        // `sha256` may come from a node. Root's shell must get nothing but a digest.
+        // `sha256` may come from a node and is passed to a root shell, so check that it is a valid digest.
         let renewed = match Digest::parse(&sha256) {
             Some(digest) => site.renew_runner(&session.context, &node, &digest, program.as_deref()).await,
             None => Err(Failure::negative(format!("node {} sent an invalid digest of its program", node.name))),

@@ -63,7 +63,7 @@ pub fn size(bytes: u64) -> Json {
     unit.map_or_else(|| json!(bytes), |(length, unit)| json!(format!("{}{unit}", bytes / length)))
 }
 
-/// The option `restart` of the declaration, for `restart` and `deploy.restart_policy` of the Compose file.
+/// Builds the declaration's `restart` option, which corresponds to `restart` and `deploy.restart_policy` in the Compose file.
 pub fn restart(policy: &str, max: Option<u64>, backoff_ms: Option<u64>) -> Json {
     let mut restart = Options::from_iter([("policy".to_owned(), json!(policy))]);
     restart.extend(max.map(|max| ("max".to_owned(), json!(max))));
@@ -131,7 +131,7 @@ fn security(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("security_opt") else { return Ok(()) };
     for (place, text) in node.texts()? {
         let option = text.text.replace('=', ":");
-        // Disco uses neither AppArmor nor SELinux, and does not forbid new privileges. So these options need no change.
+        // Disco uses neither AppArmor nor SELinux, and does not forbid new privileges. So these options are already satisfied.
         let is_satisfied = option.starts_with("label:") || option == "apparmor:unconfined" || option == "no-new-privileges:false";
         if !is_satisfied {
             service.shared.notes.warn(place, format!("`security_opt: {option}` of `{}` has no effect", service.name));

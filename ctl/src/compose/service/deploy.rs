@@ -6,8 +6,8 @@ use crate::compose::yaml::{Node, Value};
 use serde_json::{Map as Options, json};
 
 pub fn read(service: &mut Service) -> Result<(), String> {
-    // Without `restart`, Compose never restarts a container. A cluster must do so if a node is lost. `on-failure` allows this, but does not
-    // repeat a program that has done its work.
+    // Without `restart`, Compose never restarts a container. A cluster, however, must restart a container whose node is lost. So the
+    // default is `on-failure`, which allows that restart but does not rerun a program that has finished successfully.
     let policy = match service.get("restart") {
         None => Some(restart("on-failure", None, None)),
         Some(node) => {

@@ -29,8 +29,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             "interval" => _ = health.insert("every".into(), duration(value.duration_ms()?)),
             "timeout" => _ = health.insert("timeout".into(), duration(value.duration_ms()?)),
             "retries" => _ = health.insert("failures".into(), json!(value.number::<u32>()?)),
-            // After this period, Compose only counts failures, but Disco ends the task. So ignore a short period: Disco must not end a
-            // database that still creates its files.
+            // If checks still fail after this period, Compose only counts the failures, but Disco ends the task. So ignore a period that is
+            // not longer than `GRACE_MS`: Disco must not end a database that is still creating its files.
             "start_period" => match value.duration_ms()? {
                 0..=GRACE_MS => {}
                 ms => _ = health.insert("grace".into(), duration(ms)),
@@ -45,7 +45,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     Ok(())
 }
 
-/// `None`: there is no check, not even that of the image.
+/// Returns the command of the check. `None` disables all checks, including the image's own.
 fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
     let shell = |script: &Text| Some(vec![Text::new("/bin/sh"), Text::new("-c"), script.clone()]);
     let words = match &node.value {

@@ -1,7 +1,7 @@
-//! Turns a service of a Compose file into the declaration of a service. Each file here has the fields of one topic.
+//! Turns a service of a Compose file into the declaration of a service. Each file in this folder handles one group of fields.
 //!
-//! `FIELDS` has every field of the Compose specification, so no field is ignored by mistake. A field without an effect here is refused if
-//! the service would not work without it, and named in a warning if the service works differently.
+//! `FIELDS` has every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
+//! service would not work without it. It causes a warning if the service would only work differently.
 
 mod container;
 mod deploy;
@@ -27,7 +27,7 @@ enum Effect {
     None,
     /// The field has no effect. A warning with this text says why.
     Lost(&'static str),
-    /// The field is an error with this text, because the service would not work without it.
+    /// The field is refused, because the service would not work without it. This text gives the reason.
     Refused(&'static str),
 }
 use Effect::{Lost, None as NoEffect, Read, Refused};
@@ -141,7 +141,7 @@ pub struct Shared<'a> {
     pub secrets: &'a Secrets,
 }
 
-/// A service while its declaration is made.
+/// A service whose declaration is being built.
 pub struct Service<'a> {
     pub shared: &'a Shared<'a>,
     /// The name inside the stack.
@@ -153,11 +153,11 @@ pub struct Service<'a> {
     pub member: Member,
 }
 
-/// The networks of a service, and how others call it there.
+/// The networks of a service, and the names under which other services reach it there.
 #[derive(Clone, Debug, Default)]
 pub struct Member {
     pub networks: Vec<Network>,
-    /// Further names by which this service calls others: the name, and the service inside the stack.
+    /// Additional names under which this service reaches other services. Each pair is an alias and the target's name inside the stack.
     pub calls: Vec<(String, String)>,
 }
 
@@ -241,7 +241,7 @@ impl<'a> Service<'a> {
     }
 }
 
-/// A name that services and volumes of a project may have.
+/// Converts `name` to a valid name for a service or volume of a project.
 pub fn plain_name(name: &str) -> String {
     name.chars().map(|c| if c.is_ascii_alphanumeric() || c == '_' { c } else { '-' }).collect()
 }

@@ -85,7 +85,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
     for option in options.split(',') {
         match option {
             "ro" => mount.read_only = true,
-            // Nothing is lost: Disco has no SELinux labels, and `cached` and `delegated` are for Docker on a Mac.
+            // These options can safely be ignored: Disco has no SELinux labels, and `cached` and `delegated` are for Docker on a Mac.
             "" | "rw" | "z" | "Z" | "cached" | "delegated" | "consistent" | "private" | "rprivate" => {}
             "nocopy" | "shared" | "rshared" | "slave" | "rslave" => {
                 service.shared.notes.warn(place, format!("`{option}` of {target} in `{}` has no effect", service.name));
@@ -135,7 +135,7 @@ fn long(service: &Service, node: &Node) -> Result<Mount, String> {
     }
 }
 
-/// The source that the declaration names for a volume of the section `volumes`. `None`: the volume is in memory.
+/// Looks up a named volume in the top-level `volumes` section, and returns its source for the declaration. `None`: the volume is in memory.
 fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>, String> {
     let node = service.defined("volumes", name, place)?;
     let own = format!("{}-{}", service.shared.stack, plain_name(name));

@@ -4,7 +4,7 @@ use super::{Network, Service};
 use crate::compose::yaml::{Entry, Map, Node, Place, Value};
 use serde_json::{Map as Options, json};
 
-/// The network of services that name none.
+/// The network for services that do not list any networks.
 const DEFAULT: &str = "default";
 
 pub fn read(service: &mut Service) -> Result<(), String> {

@@ -18,8 +18,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             match (pair.value, service.shared.variables.get(&pair.name)) {
                 (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
                 (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes the value that the variable has for `disco`. Here it has none, so the container does not
-                // get the variable.
+                // An entry without a value takes its value from the variables that `disco` knows. This variable is not set there, so the
+                // container does not get it.
                 (None, None) => environment.remove(&pair.name),
             };
         }

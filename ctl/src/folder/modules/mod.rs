@@ -1,6 +1,6 @@
 //! Collects the modules of a cluster's script: cluster.js, and the modules and Compose files that it imports.
 //!
-//! `disco` sends only these files, and those that services name, to the cluster. All other files in the folder stay on this machine.
+//! `disco` sends the cluster only these files and the files that services refer to. All other files in the folder stay on this machine.
 //! Errors, such as a missing file or too large modules, are found here, before anything is sent.
 
 mod environment;
@@ -39,7 +39,7 @@ pub struct Modules {
     pub texts: BTreeMap<String, String>,
     /// The private values of the Compose files, by the names of their secrets.
     pub secrets: BTreeMap<String, String>,
-    /// What has no effect in the Compose files.
+    /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
 }
 
@@ -98,7 +98,7 @@ impl Modules {
         Ok(Modules { texts: modules, secrets, warnings })
     }
 
-    /// Prints what has no effect in the Compose files.
+    /// Prints the warnings about the parts of the Compose files that have no effect.
     pub fn warn(&self, out: Out) {
         self.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
     }
@@ -138,10 +138,11 @@ impl Modules {
     }
 }
 
-/// Notes which stack has which volumes. `volumes`: the files of the earlier stacks, by the names of their volumes.
+/// Records the volumes that this stack owns. `volumes` maps each volume name seen so far to the Compose file that owns the volume.
 ///
 /// # Errors
-/// Two stacks have a volume of the same name, like `blog` with `staging-db`, and `blog-staging` with `db`. They would share its data.
+/// Volumes of two stacks have the same full name, so they would share their data. An example is volume `staging-db` of stack `blog` and
+/// volume `db` of stack `blog-staging`.
 fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Failure> {
     for volume in stack.own_volumes() {
         let owner = volumes.entry(volume.to_owned()).or_insert_with(|| stack.file.clone());
@@ -171,7 +172,7 @@ pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
 /// The project that a command is about: the one given with `--project`, otherwise the one that this folder's cluster.js belongs to.
 ///
 /// # Errors
-/// The name is not valid, or cluster.js exports it in another way than as a plain string.
+/// The name is not valid, or cluster.js exports it as something other than a plain string.
 pub fn project(context: &Context) -> Result<Project, Failure> {
     let rule = "a project's name has 1 to 64 letters, digits, `-` and `_`; `/` means the cluster's first project";
     if let Some(given) = &context.project {
@@ -192,7 +193,7 @@ pub fn project(context: &Context) -> Result<Project, Failure> {
     }
 }
 
-/// The cluster has the same limits, but here the error can name the largest files.
+/// Checks the number and size of the modules. The cluster enforces the same limits, but here the error can name the largest files.
 fn check(modules: &BTreeMap<String, String>) -> Result<(), Failure> {
     if modules.len() > SCRIPT_MODULES_MAX {
         return Err(Failure::negative(format!("{ENTRY} imports too much"))

@@ -1,7 +1,7 @@
 //! Finds the name of the project in the source text of cluster.js (`export const project = "blog";`), without running it.
 //!
-//! Commands need the project before they ask the cluster. The leader runs the module later, and refuses it if it exports
-//! another project.
+//! Commands need the project before they ask the cluster. The leader runs the module later, and refuses it if it exports a different
+//! project name.
 
 use super::tokens::{Token, Tokens};
 
@@ -24,7 +24,7 @@ enum State {
 /// The name of the project. `None`: the source text does not export one.
 ///
 /// # Errors
-/// The line that exports `project` in another way than as a plain string.
+/// The line that exports `project` as something other than a plain string.
 pub fn exported(source: &str) -> Result<Option<String>, usize> {
     let mut state = State::Other;
     for (line, token) in Tokens::new(source) {

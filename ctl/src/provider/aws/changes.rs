@@ -1,5 +1,5 @@
-//! Compares the cluster's resources at AWS with what should be there, and corrects them: the ports that services want open, and what others
-//! have changed.
+//! Compares the cluster's AWS resources with their desired state, and corrects them. This covers the ports that services want open, and
+//! changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
 use crate::folder::context::Context;
@@ -23,7 +23,7 @@ pub fn repair(context: &Context) -> Result<Vec<String>, Failure> {
     Ok(lines(site::repair(&aws, &notes.parameters).map_err(failed(cannot))?))
 }
 
-/// Earlier releases gave the role more rights than it needs.
+/// Reduces the rights of the nodes' role, because earlier releases gave the role more rights than it needs.
 fn limit_role(aws: &AwsProvider, notes: &Notes) -> Result<(), ProviderError> {
     let is_ours = notes.role.is_none() && !notes.keeps_role && notes.parameters.contains_key(parameter::INSTANCE_PROFILE);
     if is_ours { aws.limit_role(&notes.parameters) } else { Ok(()) }
@@ -33,7 +33,7 @@ fn lines(found: Vec<Drift>) -> Vec<String> {
     found.into_iter().map(|drift| format!("{} {}", drift.what, drift.detail)).collect()
 }
 
-/// `ask`: finds out which ports to open and close, or also does it.
+/// `ask` works out which ports to open and close. Depending on the caller, it also applies these changes.
 ///
 /// # Errors
 /// AWS does not answer, or the cluster's release does not say which ports it wants.

@@ -21,7 +21,7 @@ const LISTED_MAX: Duration = Duration::from_secs(5);
 /// Checks that the credentials and the endpoint are those of the cluster's account.
 ///
 /// # Errors
-/// This folder has created resources, and AWS shows none of them. Or AWS refuses.
+/// This folder has created resources, and AWS shows none of them. It is also an error if AWS refuses the request.
 pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     let notes = Notes::read(&project.context)?;
     let made = notes.made();

@@ -34,8 +34,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Opens port 22 to this machine. If its own address cannot be found out, opens it to all addresses that may reach the nodes. Returns the
-/// addresses as text. `purpose`: what happens while the port is open.
+/// Opens port 22 to this machine. If this machine's address cannot be determined, opens the port to all addresses that may reach the nodes.
+/// Returns the addresses as text. `purpose`: what happens while the port is open.
 pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
@@ -121,8 +121,9 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
     })
 }
 
-/// The address at which this machine reaches the first instance. While the cluster's public address points to that instance, it replaces
-/// the instance's own public address, which EC2 may still list. When the address has moved on, the instance has its own again.
+/// The address at which this machine reaches the first instance. While the cluster's public address is attached to that instance, the
+/// instance's own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the
+/// first instance has its own address again.
 fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
     if notes.parameters.contains_key(shared::ADDRESS) {
         let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;

@@ -1,4 +1,5 @@
-//! Logs in to a machine for which this folder has no private key and knows no host key. Both sides prove themselves through AWS.
+//! Logs in to a machine for which this folder has no private key and knows no host key. `disco` and the machine authenticate each other
+//! through AWS.
 //!
 //! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. It logs in with the first key. The
 //! second one is a challenge: the machine must read it from its metadata service and return it. An attacker between `disco` and the machine
@@ -50,7 +51,8 @@ pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &In
     let path = context.file(KEY_FILE);
     replace_file(&path, key.private.as_bytes(), 0o600)
         .map_err(|e| Failure::error(format!("cannot write {}", path.display())).caused_by(&e))?;
-    // Some images lack EC2 Instance Connect. They accept the key of their launch, which the person may still have.
+    // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were launched with, and the user may still have
+    // that key.
     let keys = Keys { usual: [vec![path.clone()], Keys::usual_files()].concat(), only_files: true, ..Keys::of_this_user(None) };
     let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, Duration::ZERO).await;
     // Best effort: the key is useless after a minute.

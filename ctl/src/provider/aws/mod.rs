@@ -165,7 +165,7 @@ impl Site for Aws {
         end::destroy(project).await
     }
 
-    /// Port 22 of the machines is closed, and `disco` knows the host keys of none but the first.
+    /// Only returns advice, because `disco` cannot log in: port 22 is closed, and `disco` knows only the first machine's host key.
     async fn renew_runner(&self, _: &Context, _: &v1::Node, _: &Digest, _: Option<&Program>) -> Result<Option<String>, Failure> {
         Ok(Some("`disco instance terminate ID` replaces a machine".into()))
     }
@@ -212,7 +212,8 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 
 /// `cluster.set_key_pair({ private, public })`: `private` is a file, `public` a file or the text of the key.
 fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
-    // Only the installation of the first machine needs the key, which may be lost together with the folder.
+    // Skip this step after a takeover: only the installation of the first machine needs the key, and the key may have been lost with the
+    // old folder.
     if project.has_taken_over() {
         return Ok(());
     }
@@ -273,7 +274,7 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
 
 const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then `disco bootstrap` creates a new cluster";
 
-/// The existing instance with the lowest ordinal, when the cluster has launched instances before.
+/// Returns the existing instance with the lowest ordinal. Use this only if the cluster has launched instances before.
 fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
     let none_left = || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
     project.seen()?.into_iter().next().ok_or_else(none_left)

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
-/// How to find the parts of a cluster on AWS. Without this file, `disco` finds none of them.
+/// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds none of them.
 pub const FILE: &str = "aws.json";
 /// If EC2 has no spot capacity for the first machine, a second launch requests an on-demand instance. This value in the parameters of the
 /// second launch distinguishes the two launches.
@@ -43,7 +43,8 @@ pub struct Notes {
     /// The network of the cluster; `None`: the account's default one. The subnet is in `parameters`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vpc: Option<String>,
-    /// The addresses from which the nodes may be reached, as `address/bits`; empty: only the one of the machine that runs `disco`.
+    /// The addresses from which the nodes may be reached, as `address/bits`; if the list is empty, only the address of the machine that
+    /// runs `disco` is allowed.
     pub allow: Vec<String>,
     /// The absolute path of the private key that client.js gave to `set_key_pair`.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -64,10 +65,11 @@ pub struct Notes {
     /// This folder has begun to take over a cluster, and does not know its launch parameters yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub taking_over: bool,
-    /// The parameters have come from the cluster, not from client.js. So they must not become the permissions of the nodes' role.
+    /// The parameters have come from the cluster, not from client.js. So `disco` must not derive the permissions of the nodes' role from
+    /// them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_role: bool,
-    /// `disco destroy` has ended every machine and released every address. What may be left costs nothing.
+    /// `disco destroy` has ended every machine and released every address. Any remaining resources are free of charge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,
 }
@@ -110,7 +112,7 @@ impl Notes {
         parameters
     }
 
-    /// What this folder has created and AWS finds by its tags, as text for a person.
+    /// Describes, for a person, the resources that this folder has created and that can be found by their tags.
     pub fn made(&self) -> Vec<String> {
         let value_of = |name: &str| self.parameters.get(name);
         let group = value_of(parameter::GROUP).map(|id| format!("security group {id}"));
@@ -122,7 +124,7 @@ impl Notes {
     /// Stores the provider's options from client.js.
     ///
     /// # Errors
-    /// client.js names another region or network than before, and a cluster cannot move. Or a file cannot be written.
+    /// The region or network in client.js has changed (a cluster cannot move), or a file cannot be written.
     pub fn take(context: &Context, options: AwsOptions) -> Result<(), Failure> {
         let known = Notes::read(context)?;
         if !known.region.is_empty() && known.region != options.region {

@@ -1,4 +1,4 @@
-//! Takes over a cluster in the AWS account whose project folder is lost. No machine stops for this.
+//! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
 //!
 //! `Notes::taking_over` is set from the person's consent until the folder has a certificate and the cluster's launch parameters. While it
 //! is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster that exists.
@@ -40,7 +40,7 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     finish(project).await
 }
 
-/// The cluster that the person has agreed to take over. `None`: the account has none with this name.
+/// The cluster that the person has agreed to take over. `None`: the account has no cluster with the name in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
     let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
@@ -127,8 +127,8 @@ async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes
     ask_running(project, aws).await
 }
 
-/// Gets a certificate from a manager. A hijacked worker could pose as one, with a CA of its own. So this logs in to all machines, and
-/// accepts only a CA that all of them trust.
+/// Gets a certificate from a manager. A hijacked worker could pose as a manager, with a CA of its own. So this function logs in to all
+/// machines, and accepts only a CA that all of them trust.
 async fn ask_running(project: &mut Project, aws: &AwsProvider) -> Result<(), Failure> {
     let mut failure = Failure::negative("no manager of the cluster has issued a certificate");
     let mut nodes = Vec::new();

@@ -1,4 +1,5 @@
-//! A folder without a certificate looks for nodes on the hosts: of its own cluster, or of a cluster whose folder is lost.
+//! Looks for existing nodes on the hosts if this folder has no certificate. The nodes may belong to this folder's cluster, or to a cluster
+//! whose folder is lost.
 
 use super::host::{Visit, admit, cluster_of, install, touch, visit};
 use crate::project::Project;
@@ -9,7 +10,7 @@ use crate::terminal::message::Failure;
 /// Gets this folder a new certificate from a node on one of the hosts. Returns `false` if no host has a node.
 ///
 /// # Errors
-/// The nodes belong to another cluster, and the person does not want to take it over. Or a host cannot be reached that may have a node.
+/// The nodes belong to another cluster, and the person does not want to take it over. Or a host that may have a node cannot be reached.
 pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Visits { own, foreign } = look_around(project).await?;
     if !own.is_empty() {
@@ -95,7 +96,8 @@ fn only_one(foreign: &[Visit]) -> Result<Option<Stranger>, Failure> {
 
 /// Starts these nodes, and gets a new certificate from the first one that issues it.
 ///
-/// The nodes keep their programs: this machine may have an older release than the cluster. Only what is missing is installed.
+/// The nodes keep their programs, because the machine that runs `disco` may have an older release than the cluster. Only what is missing is
+/// installed.
 async fn admit_through(project: &mut Project, nodes: &[Visit]) -> Result<(), Failure> {
     for Visit { entry, machine, found } in nodes {
         touch(project, entry)?;

@@ -69,9 +69,9 @@ pub async fn visit(entry: Entry, target: Target) -> Result<Visit, Failure> {
     Ok(Visit { entry, machine, found })
 }
 
-/// Uninstalls the node from a host, and records that nothing is installed there. If the machine's node is in `staying`, with another
-/// address, then the node stays installed, and only the entry changes. A node of another cluster stays, too: then this function returns a
-/// sentence about it.
+/// Uninstalls the node from a host, and records that nothing is installed there. If `staying` lists the host's node under a different
+/// address, the node stays installed, and only the inventory entry changes. A node that belongs to another cluster also stays installed; in
+/// that case, this function returns a message that says so.
 pub async fn uninstall(project: &mut Project, entry: &Entry, staying: &[v1::Node]) -> Result<Option<String>, Failure> {
     let machine = connect(project, entry).await?;
     let found = look(&machine).await?;

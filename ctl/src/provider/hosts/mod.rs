@@ -113,7 +113,8 @@ fn set_key_pair(project: &mut Project, private: &str) -> Result<(), Failure> {
     inventory.write(&project.context)
 }
 
-/// `cluster.start_instance()`: hosts run already. This only connects to the first one, to report a wrong address or key early.
+/// `cluster.start_instance()`: the hosts are already running, so this function only connects to the first host, to report a wrong address
+/// or key early.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     if project.client()?.is_none() {
@@ -180,7 +181,7 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
     for entry in &inventory.hosts {
         let started = async {
-            // The node of this entry was just found at another address.
+            // Skip this entry if an earlier iteration has found its node at another address and removed the entry.
             if !Inventory::read(&project.context)?.hosts.iter().any(|known| known.address == entry.address) {
                 return Ok(());
             }

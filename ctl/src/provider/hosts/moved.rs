@@ -1,4 +1,4 @@
-//! A host has another address than before, and client.js lists the new one: the host's node gets this address, and stays the same node.
+//! Handles a host whose address has changed. If client.js lists the new address, the host's node gets that address and keeps its identity.
 
 use super::host::Visit;
 use crate::project::Project;
@@ -8,7 +8,7 @@ use crate::terminal::message::Failure;
 use agent::drivers::provider::unit;
 use proto::v1;
 
-/// The address at which the cluster knows the host's node, if that is not the listed one.
+/// The address at which the cluster knows the host's node, if it differs from the address in client.js.
 ///
 /// # Errors
 /// client.js lists the machine twice.
@@ -18,8 +18,8 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
     Ok(Some(node.address.clone()))
 }
 
-/// The same for a cluster that does not answer: the address in the node's own configuration counts. `listed`: the addresses of all listed
-/// hosts.
+/// Like `former_address`, for a cluster that does not answer. Returns the address in the node's own configuration, if client.js lists the
+/// host but not that address. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }

@@ -17,7 +17,7 @@ use agent::model::node::{TaskUsers, UNREACHABLE};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
-/// Enough for one installation: each token is created right before it.
+/// A token only has to last for one installation, because it is created right before that installation.
 const TOKEN_TTL_MS: u64 = 15 * 60_000;
 
 /// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other hosts are removed.
@@ -94,7 +94,7 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     for (entry, machine) in joining {
         failures.extend(joined(project, &entry, &machine).await.err());
     }
-    // One after the other: each of these nodes restarts, and may be a manager.
+    // Change the addresses one at a time, because each of these nodes restarts and may be a manager.
     for (visit, address) in moves {
         let followed = moved::follow(project, &visit, &address, &[]).await;
         failures.extend(if followed.is_ok() { joined(project, &visit.entry, &visit.machine).await.err() } else { followed.err() });
@@ -110,12 +110,13 @@ async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> 
     Err(first)
 }
 
-/// Whether an earlier release has installed the node's machine, so that it lacks the service that runs the tasks.
+/// Whether the node was installed by an earlier release. The machine of such a node lacks the system service that runs the tasks.
 fn is_former(node: &v1::Node) -> bool {
     TaskUsers::parse(&node.task_users) == TaskUsers::Former
 }
 
-/// Installs a working node again, with the services of this release. This restarts its tasks. So only one node at a time is renewed.
+/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so only one node at a time is
+/// renewed.
 async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
     let install = begin(project, visit(entry.clone(), target).await?).await?;
@@ -149,7 +150,7 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
 }
 
 /// Removes everything that prevents the installation of a new node on this host. Returns what is installed now, and the configuration with
-/// which the node must join; `None` if the host's node is in the cluster already.
+/// which the node must join. The configuration is `None` if the host's node is in the cluster already.
 async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut found: Found) -> Result<(Found, Option<String>), Failure> {
     let (cluster, name) = cluster_of(project)?;
     ownership::check_owner(entry, &found, cluster)?;
@@ -191,7 +192,7 @@ async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut fo
     Ok((found, Some(config.text())))
 }
 
-/// Waits until the cluster lists the node. `scale` waits later until all nodes are ready.
+/// Waits until the cluster lists the node. The node need not be ready yet: `scale` waits for that later.
 async fn joined(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
     let (started, mut watch) = (Instant::now(), StatusWatch::default());
     while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(|node| ownership::is_at(entry, node)) {

@@ -1,7 +1,8 @@
 //! Keeps the cluster's public address on a ready node that takes visitors.
 //!
 //! Moving the address ends all connections to it. So it stays on its machine while that machine is suitable, whichever node leads. The
-//! plan only lists the suitable machines. The provider knows which machine has the address, and moves it if that machine is not in the list.
+//! plan only lists the suitable machines. The provider knows which machine has the address, and moves it if that machine is not in the
+//! list.
 
 use super::{Call, CallKey, Decision, PlanInput};
 use crate::model::{
@@ -32,7 +33,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
         let runs = machine.desired == InstanceDesired::Running && machine.state == InstanceState::Running;
         let is_usable = runs && input.is_alive(node) && !state.is_leaving(node);
         let rank = (!state.serves_public_names(node.id), node.member.is_none(), node.state == NodeState::Draining);
-        // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard.
+        // A new leader does not know yet which nodes have died. It prefers itself, and then the nodes that it has heard from.
         let order = (node.id != input.me, !input.observed.has_heard(node.id), machine.ordinal);
         Some((rank, order, machine.id.clone().filter(|_| is_usable)?))
     };

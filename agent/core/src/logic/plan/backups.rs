@@ -21,12 +21,13 @@ const MINUTE_MS: i64 = 60_000;
 const NIGHT_MS: i64 = 180 * MINUTE_MS;
 /// A failed copy is tried again after this time.
 const AGAIN_MS: u64 = HOUR_MS;
-/// After this many failures, each period has only one attempt: an attempt may pause the services, and the night is over.
+/// After this many failures, each period has only one attempt. An attempt may pause the services, and further attempts would fall into the
+/// daytime.
 const FAILURES_MAX: u32 = 3;
 /// The status has at most this many notes about failed copies.
 const NOTES_MAX: usize = 8;
 
-/// Asks for at most one copy, because the state adds the volumes of linked services to it.
+/// Asks for at most one copy per plan, because the state extends the request to the volumes of linked services.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.state.allows(7) && !input.state.destroying {
         let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
@@ -34,8 +35,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The request for a copy, if the state would accept it. Only the leader knows which nodes it cannot call, so it names another node if the
-/// state would choose such a one.
+/// The request for a copy, if the state would accept it. Only the leader knows which nodes it cannot call, so the request names a different
+/// node if the state would choose one of those.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let keeper = state.keeper_for(name, volume)?;
@@ -59,7 +60,7 @@ fn wanted<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a Volume
 
 fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> bool {
     let (state, now) = (input.state, input.stamp_ms());
-    // Each volume begins at a moment of its own.
+    // Each volume's period has its own offset, so that the copies do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
     // A volume that was restored from a copy has data that is worth copying at once.
@@ -80,7 +81,7 @@ pub fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }
 
-/// What is wrong if the volume's next copy is late by half a period, but by at least an hour and at most 12 hours.
+/// Describes the problem if the volume's next copy is overdue. A copy may be late by half a period, limited to between 1 and 12 hours.
 fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
     let newest = input.state.copies_elsewhere(volume).filter_map(Repository::at_ms).max();
     // Not `waited_ms`: a restart of the leader must not hide the problem.
@@ -118,7 +119,8 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Volumes without a second disk, and failed copies that are no problem yet. A large first copy that waits for a person is among these.
+/// Notes about volumes without a second disk, and about failed copies that are not a problem yet. A large first copy that waits for a
+/// person counts as such a failed copy.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());

@@ -44,7 +44,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
     let none = CertificateRecord::default();
     let step = |name: &str| {
-        // A name with `*` needs a DNS record as proof, and the others an address.
+        // A name with `*` needs a DNS record as proof, and all other names need an address record.
         if if is_wildcard(name) { !state.sets_dns() } else { dns::is_to_come(input, name) } {
             return None;
         }
@@ -92,7 +92,7 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
     ended.filter(move |name| Some(*name) != dropped).chain(dropped)
 }
 
-/// The command for an order that has failed. `wait_ms`: how long the authority wants us to wait. Our own waits are longer after each
+/// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. Our own waits are longer after each
 /// failure.
 pub fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u64>) -> Command {
     let failed = input.state.certificate(name).and_then(|record| record.problem.as_ref()).map_or(0, |problem| problem.failed);

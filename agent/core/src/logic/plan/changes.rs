@@ -93,8 +93,8 @@ fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declara
     own.filter(|name| !declaration.services.values().any(|spec| spec.data().any(|used| used == *name)))
 }
 
-/// A warning if the service begins with an empty volume although there is one with data that nothing uses: often, a person has changed the
-/// name by mistake.
+/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that a person has changed the
+/// volume's name by mistake.
 fn empty_volumes(state: &State, project: &Project, spec: &ServiceSpec, unused: &[&str]) -> Option<String> {
     let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none());
     let list = |names: Vec<&str>| names.into_iter().map(|name| format!("`{}`", project.short_name(name))).collect::<Vec<_>>().join(", ");

@@ -1,12 +1,12 @@
 //! Lets nodes copy volumes, fill new volumes from copies, and delete copies that are not needed any more.
 //!
-//! A node does one such work at a time: reading a volume slows down the services of its node.
+//! A node does one such job at a time, because reading a volume slows down the services of its node.
 
 use super::{Call, Decision, PlanInput, moves, observed::CallKey};
 use crate::{logic::state::State, model::ids::NodeId};
 use std::collections::BTreeSet;
 
-/// Work on a volume, which needs the volume's node and the repository's node. For a bucket, the leader does the work of the latter.
+/// Work on a volume, which needs the volume's node and the repository's node. For a bucket, the leader acts as the repository's node.
 struct Work {
     repository: u64,
     volume: u64,
@@ -20,11 +20,11 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
     let mut all = all(input.state, input.me);
     let mut busy: BTreeSet<NodeId> = all.iter().filter(|work| is_going(work.volume)).flat_map(|work| work.nodes).collect();
-    // A restore does not wait for copies, which may take hours: its service is down meanwhile.
+    // A restore does not wait for copies, because they may take hours and the service is down until the restore ends.
     let mut urgent: BTreeSet<NodeId> =
         all.iter().filter(|work| work.turn.is_none() && is_going(work.volume)).flat_map(|work| work.nodes).collect();
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
-    // A copy must not get between two steps of a move: the services are stopped then.
+    // A copy must not run between two steps of a move, because the services are stopped then.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
     for &Work { repository, volume, nodes, turn } in &all {
         let waits = turn.is_some_and(|(first, place)| {

@@ -1,7 +1,7 @@
 //! Sets the DNS records of public names to the nodes that take visitors, if the option `dns` lets the cluster do this.
 //!
 //! The leader sets all records once when its term begins, and later those that change. The state has the names whose records the cluster
-//! has set, so that also a later leader removes them when a name is no longer public.
+//! has set, so that a later leader can also remove the records when a name is no longer public.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
 use crate::model::{
@@ -57,7 +57,7 @@ fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
     Some(all)
 }
 
-/// Visitors cannot be expected to reach a node that the leader cannot call.
+/// The ready nodes that serve public names. Omits nodes that the leader cannot call, because visitors probably cannot reach them either.
 fn takes_visitors<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeRecord> {
     let is_ready = |node: &&NodeRecord| node.state == NodeState::Ready && input.unreachable_ms(node).is_none();
     input.state.nodes.values().filter(is_ready).filter(|node| input.state.serves_public_names(node.id))

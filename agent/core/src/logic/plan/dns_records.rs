@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Maximum wait between two tries to set the records of a name.
 const WAIT_MS_MAX: u64 = 120_000;
-/// How long records count as set. Somebody may have changed them.
+/// How long records count as set. After that they are set again, in case something else has changed them.
 const REPEAT_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, Default)]
@@ -20,7 +20,7 @@ pub struct DnsRecords {
     made: Made,
 }
 
-/// With what the records were set: the provider, the version of cluster.js, and the login for Route 53.
+/// The configuration that was used to set the records: the provider, the version of cluster.js, and the login for Route 53.
 type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
@@ -33,7 +33,8 @@ struct OfName {
 }
 
 impl DnsRecords {
-    /// Called before each plan. `false`: something else sets the records now, for example a corrected function. So all must be set again.
+    /// Called before each plan. Returns false if the configuration that sets the records has changed, for example because a function was
+    /// corrected. Then all records must be set again.
     pub(super) fn watch(&mut self, state: &State) -> bool {
         let login = state.source_of(&SecretName::new(Project::FIRST, ROUTE53));
         let made = (state.settings.dns, state.script.applied, login);
@@ -50,7 +51,7 @@ impl DnsRecords {
         set.is_some_and(|(set, at)| set == addresses && at + REPEAT_MS > now)
     }
 
-    /// Whether there was a try to set the records of the name, with success or without.
+    /// Whether this leader has tried to set the records of the name, successfully or not.
     pub fn were_tried(&self, name: &str) -> bool {
         self.by_name.contains_key(name)
     }
@@ -60,14 +61,14 @@ impl DnsRecords {
         self.by_name.get(name).map_or(0, |records| records.tries.not_before)
     }
 
-    /// The records were set, or not. After a failure, the next try waits 1 s, then 2 s, 4 s … 2 min.
+    /// Stores the outcome of an attempt to set the records. After a failure, the next try waits 1 s, then 2 s, 4 s … 2 min.
     pub fn set(&mut self, name: &str, addresses: Vec<IpAddr>, outcome: Result<(), String>, now: u64) {
         let records = self.by_name.entry(name.to_owned()).or_default();
         match outcome {
             Ok(()) => *records = OfName { addresses: Some((addresses, now)), ..OfName::default() },
             Err(why) => {
                 records.tries.not_before = now + records.tries.fail(WAIT_MS_MAX);
-                // After a failure, it is not known what is there.
+                // After a failure, it is not known which records the provider has.
                 (records.addresses, records.failure) = (None, Some(why));
             }
         }

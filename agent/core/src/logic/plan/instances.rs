@@ -69,8 +69,8 @@ fn is_settled(input: &PlanInput, instance: &InstanceRecord) -> bool {
     instance.desired == InstanceDesired::Terminated && !launching && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS
 }
 
-/// Whether the launch may be repeated. If it is too old, the provider may not recognize the repeated call as the same launch. The first
-/// call is always safe, even if a clock has jumped since the decision.
+/// Whether the launch may be repeated. If the launch is too old, the provider may not recognize the repeated call as the same launch. The
+/// first call is always safe, even if a clock has jumped since the decision.
 pub(super) fn may_repeat(input: &PlanInput, instance: &InstanceRecord) -> bool {
     instance.launched_ms + LAUNCH_RETRY_MAX_MS > input.stamp_ms() || input.observed.launches.is_new(instance.operation)
 }

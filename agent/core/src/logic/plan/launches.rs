@@ -1,7 +1,8 @@
 //! Remembers which calls for a launch may still be on their way to the provider.
 //!
 //! The provider may refuse one call for a launch and carry out another one. If the refusal ended the launch, that machine would have no
-//! record, and the cluster could exceed `max_nodes`. So while such a call may exist, the leader repeats the launch after a refusal.
+//! record, and the cluster could exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch after a
+//! refusal.
 
 use crate::{logic::state::State, model::ids::OperationId};
 use std::collections::BTreeMap;
@@ -9,7 +10,7 @@ use std::collections::BTreeMap;
 /// The provider's driver repeats a request for at most this long.
 const CALL_ARRIVES_WITHIN_MS: u64 = 30_000;
 
-/// The launches by their log index. A launch of an earlier leader is missing until a call for it fails.
+/// The launches by their log index. A launch that an earlier leader proposed has no entry until a call for it fails.
 #[derive(Clone, Debug, Default)]
 pub struct Launches(BTreeMap<u64, Calls>);
 

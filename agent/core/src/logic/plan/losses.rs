@@ -14,13 +14,13 @@ use crate::{
 /// The status has at most this many notes about `on_loss`.
 const NOTES_MAX: usize = 8;
 
-/// Begins at most one restore, because the state adds the volumes that services use together.
+/// Begins at most one restore, because the state extends it to all volumes that services use together.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
     decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
 }
 
-/// Why volumes with `on_loss` are not restored now, or would not be.
+/// Why volumes with `on_loss` are not restored now, or could not be restored if their node were lost.
 pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     let note = |(name, volume): (&str, &VolumeRecord)| match input.state.is_lost(volume.node) {
         true => restore(input, name, volume.node).err().map(|why| format!("volume {name} is not restored yet: {why}")),
@@ -29,7 +29,7 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     declared(input).filter_map(note).take(NOTES_MAX)
 }
 
-/// How a person goes on with the first volume of a lost node that has a copy. `disco volume ls` shows all.
+/// Tells a person how to restore a volume of a lost node. Names only the first volume that has a copy; `disco volume ls` shows all.
 pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
     input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
         let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
@@ -48,7 +48,7 @@ fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a Volu
 fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, String> {
     let state = input.state;
     let loss = state.loss(name)?;
-    // A new leader counts from its own beginning: the last one may have granted a lease just before.
+    // A new leader counts from the start of its term, because the previous leader may have granted a lease just before that.
     let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
     // After a long pause of the leader itself, the node must get some time to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
@@ -57,7 +57,7 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    // A problem from before the loss is that of a copy, not of a restore.
+    // A problem from before the loss comes from a failed copy, not from a failed restore.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
         .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
@@ -75,9 +75,10 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
             reserved.map_err(|lack| why = format!("service {} cannot run on {}: {lack}", service.name, node.name)).is_ok()
         })
     });
-    // If the copy is on another node than the new volume, the data has two places at once.
+    // Prefers a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
     nodes.sort_by_key(|node| (repositories().any(|copies| copies.node() == Some(node.id)), state.volumes_on(node.id).count()));
-    // The node of a failed attempt may be full. The time of the failure chooses any node.
+    // The node of a failed attempt may be full. So the next attempt picks an arbitrary node, using the time of the failure as a random
+    // number.
     let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len().max(1) as u64);
     let node = nodes.get(turn as usize).ok_or(why)?.id;
     Ok(VolumeChange::Lost { name: name.to_owned(), node, silent_ms })

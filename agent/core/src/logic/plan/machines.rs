@@ -55,7 +55,7 @@ pub(super) fn problem(input: &PlanInput) -> Option<String> {
     (missing > 0).then(|| format!("{missing} of {} nodes are missing, and {why}", input.state.desired_nodes))
 }
 
-/// How many machines must end. A lost machine with volumes can neither end nor do anything, so it does not count as one of the wanted
+/// How many machines must end. A lost machine with volumes must not be ended and runs no tasks, so it does not count as one of the wanted
 /// nodes.
 fn too_many(input: &PlanInput) -> usize {
     let is_lost = |node: NodeId| input.state.nodes.get(&node).is_some_and(|node| node.state == NodeState::Lost);
@@ -64,7 +64,7 @@ fn too_many(input: &PlanInput) -> usize {
 }
 
 /// How many machines to launch: one for each wanted node that does not exist, and more until enough nodes may be managers. (A
-/// node that joined with a worker's token is no manager, so such nodes alone are not enough.)
+/// node that joined with a worker's token cannot be a manager, so such nodes alone are not enough.)
 fn missing(input: &PlanInput) -> usize {
     let desired = input.state.desired_nodes as usize;
     let machines = input.state.machines().count();
@@ -118,7 +118,8 @@ fn launches_allowed(input: &PlanInput) -> usize {
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
-    // A person may still want the data of a given-up volume. But a ready node must not end in place of an absent one.
+    // A person may still want the data of a given-up volume. So machines with such data end later than others. But the machine of an absent
+    // node always ends before that of a ready node.
     let has_given_up = |i: &InstanceRecord| input.state.given_up_volumes().any(|volume| Some(volume.record.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
     victims.sort_by_key(|i| (is_present(i), has_given_up(i), worth(input, i), u32::MAX - i.ordinal));

@@ -5,7 +5,7 @@
 //! equals, the node with the better score is chosen (`score.rs`). A node is demoted only when another node can take its seat, so no seat
 //! becomes empty. For this choice, a node to which the leader cannot connect counts as lost, because it gets no Raft messages. In a cluster
 //! of two nodes, one votes and the other is a learner. A node that is leaving the cluster is not chosen. A leader that must stop voting
-//! transfers leadership first. So does a leader whose machine must end.
+//! transfers leadership first. A leader whose machine must end does the same.
 //!
 //! If no node can take the seat of a lost voter, the voter is removed after a while, and the number of voters shrinks to the next odd
 //! number. So if nodes fail one after the other in a group of five, the last node can still decide. The chosen set never contains so many
@@ -264,7 +264,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
                 Some(_) => decisions.push(Decision::Propose(Command::MemberClear(node.id))),
                 // The machine has ended, and a person has not given up its volumes yet.
                 None if input.state.keeps_data(node.id).is_some() => {}
-                // The node may be the only manager that a worker knows. It must stay until it has named this leader to the worker.
+                // The node may be the only manager that a worker knows. The node must stay until it has told that worker who the leader is.
                 None if input.is_alive(node) && waits_for_a_worker(input) => {}
                 None => decisions.push(Decision::Propose(Command::NodeRemove(node.id))),
             }
@@ -272,9 +272,9 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         }
         let Some(member) = node.member else { continue };
         if !node.seated {
-            // The seat was never used, and its number is never used again. So no `RemoveMember` call is needed. Such a call could collide with
-            // a later attempt to give the node a seat. If the node has taken this seat meanwhile, it reports a seat that the state does not
-            // contain, and then gives the seat up.
+            // The seat was never used, and its number is never used again. So no `RemoveMember` call is needed. Such a call could collide
+            // with a later attempt to give the node a seat. If the node has taken this seat meanwhile, it reports a seat that the state
+            // does not contain, and then gives the seat up.
             if !chosen.wants(member) {
                 decisions.push(Decision::Propose(Command::MemberClear(node.id)));
             }

@@ -143,7 +143,7 @@ pub enum Call {
     /// Deletes the repository with this number from its bucket.
     DeleteFromBucket(u64),
     Certificate(CertificateStep),
-    /// Makes these all addresses of a public name.
+    /// Sets the DNS records of a public name to exactly these addresses.
     Dns {
         name: String,
         addresses: Vec<IpAddr>,
@@ -203,7 +203,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
 
 pub use liveness::silent_machines;
 
-/// Why the cluster is not as desired. `unplaced`: what the function of that name returned for `input`.
+/// Why the cluster is not as desired. `unplaced` is the result of `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {

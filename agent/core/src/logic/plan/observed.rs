@@ -118,7 +118,7 @@ pub struct Observed {
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub attachment: Attachment,
-    /// The version of each service that is being rolled out, and since when this leader has seen it and no image is being fetched for it.
+    /// For each service with a rollout: the new version, and since when this leader has seen the rollout with no image being fetched.
     rolling: BTreeMap<String, (u64, u64)>,
     /// Instances that the provider bills, but that had no live record in the state.
     strays: Vec<(OperationId, String)>,
@@ -139,7 +139,7 @@ pub struct Observed {
     /// Names whose certificates must wait for their next step.
     orders: BTreeMap<String, Tries>,
     pub dns: DnsRecords,
-    /// The newest kind of command that every node understands, and since when this is the newest.
+    /// The newest kind of command that every node understands, and when this value last changed.
     kinds: Option<(u32, u64)>,
     next_call: u64,
 }
@@ -195,7 +195,7 @@ impl Observed {
         self.round_trips.get(&node).copied()
     }
 
-    /// Records as which users the node's tasks run, as the node itself reports it.
+    /// Records which Unix users the node's tasks run as, as the node itself reports it.
     pub fn runs_tasks_as(&mut self, node: NodeId, users: TaskUsers) {
         self.task_users.insert(node, users);
     }
@@ -228,7 +228,7 @@ impl Observed {
         self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
     }
 
-    /// Since when the newest kind that every node understands is the same.
+    /// When the newest kind that every node understands last changed.
     pub fn kinds_since(&self) -> Option<u64> {
         self.kinds.map(|(_, since)| since)
     }
@@ -432,7 +432,7 @@ impl Observed {
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let since = self.rolling.entry(name.clone()).or_insert((version, now));
-                // The deadline of an update is for its programs: to fetch a large image may take longer.
+                // The deadline of an update does not include the time to fetch images, because fetching a large image may take longer.
                 if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some()) {
                     *since = (version, now);
                 }

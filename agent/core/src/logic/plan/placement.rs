@@ -153,14 +153,14 @@ impl<'a> FreeCapacity<'a> {
         Ok(Some(node))
     }
 
-    /// Why only this node is suitable.
+    /// Explains that the service is tied to this node by a volume.
     fn bound(&self, spec: &ServiceSpec, node: NodeId) -> String {
         let volume = spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
         format!("its volume {volume} is on {}", self.slots[&node].node.name)
     }
 
     /// Whether a task on the node still uses a volume that a new task of the service needs. Two tasks may use one volume at the same time
-    /// only if they belong to two services, and both still declare it.
+    /// only if they belong to different services, and both services still declare the volume.
     fn is_in_use(&self, slot: &Slot, service: &str, spec: &ServiceSpec) -> bool {
         let declares = |user: &str, name: &str| self.state.services.get(user).is_some_and(|s| s.spec().data().any(|data| data == name));
         let blocks = |(user, name): &(&str, &str)| spec.data().any(|data| data == *name) && (*user == service || !declares(user, name));

@@ -23,7 +23,7 @@ use crate::model::node::NodeRecord;
 pub const CLEARLY_BETTER: i64 = 16;
 /// Minimum gain once the better node has a seat. It is lower, so that a small change does not stop a swap that has begun.
 pub const STILL_BETTER: i64 = 8;
-/// The label for nodes that are likely to fail together: they have the same value.
+/// Nodes that have the same value for this label are likely to fail together.
 pub const ZONE: &str = "zone";
 
 /// A manager needs a few megabytes: memory above this value adds no points.
@@ -41,8 +41,8 @@ pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
     count(input, node, memory.unwrap_or(0), input.observed.round_trip_ms(node.id).unwrap_or(0))
 }
 
-/// What a set of voters gains if `better` replaces the voter at `place`. If only `better` itself reports a value, that value never counts
-/// as better than the value of the replaced voter.
+/// What a set of voters gains if `better` replaces the voter at `place`. A value for which `better` itself is the only source never counts
+/// as better than the replaced voter's value.
 pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
     let worse = voters[place];
     let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();
@@ -52,7 +52,7 @@ pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &No
     let slower = round_trip(better).max(round_trip(worse));
     let gives = count(input, worse, known(worse), round_trip(worse)) - crowding(worse, &others);
     let gain = count(input, better, memory, slower) - crowding(better, &others) - gives;
-    // A learner needs only `STILL_BETTER`, which a longer time in the cluster alone could reach.
+    // Time in the cluster alone must not cause a swap. Without this check it could, because a learner needs only `STILL_BETTER`.
     if gain > time_points(input, better) - time_points(input, worse) { gain } else { gain.min(0) }
 }
 

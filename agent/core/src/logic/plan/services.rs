@@ -108,7 +108,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
             // New tasks could not start, so the running ones stay.
             (Some(why), _) => look.unplaced.push(why),
-            // There is no version from before the update whose copies could run meanwhile.
+            // The update waits, and there is no older version that could run meanwhile.
             (None, _) if waits.is_some() && look.target == service.version => {}
             (None, Replicas::Count(_)) => look.plan_count(&mut room),
             (None, Replicas::EveryNode) => look.plan_every_node(&mut room),
@@ -124,7 +124,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
 
 /// Forgets unwanted tasks that have ended, and gives up the tasks of lost nodes.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Keep the tasks of `disco run`: a service of `disco run` without a task would get another one.
+    // Keep the tasks of `disco run`. Otherwise their service would have no task, and the plan would start a new one.
     let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
     for task in input.state.tasks.values().filter(|task| !stays(task)) {
         let command = match input.state.nodes.get(&task.node) {
@@ -161,8 +161,9 @@ struct ServicePlan<'a> {
     start_first: bool,
 }
 
-/// Whether the task has finished, and its service has a number of copies. Such a task no longer needs its node, so it does not run again if
-/// the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task has finished, too.
+/// Whether the task has finished, and its service has a fixed number of copies (not one on every node). Such a task no longer needs its
+/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task has
+/// finished, too.
 fn is_over(state: &State, task: &TaskRecord) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let never = || service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some();
@@ -258,15 +259,15 @@ impl<'a> ServicePlan<'a> {
         room.place(&self.service.name, self.target, self.spec(), None).is_ok()
     }
 
-    /// Whether a copy starts beside the old ones as soon as the tasks that are ending have ended. Then no old one needs to stop first.
+    /// Whether a new copy will fit beside the old copies once the tasks that are ending have ended. If so, no old copy needs to stop first.
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         self.start_first && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Stops old tasks whose successors have no room beside them. Never stops a task that is up if its successor would find no place even
-    /// then.
+    /// Stops old tasks whose successors have no room beside them. Never stops a task that is up if its successor would have no room even
+    /// after the stop.
     ///
-    /// `slots`: how many tasks may be replaced now. `idle`: whether one more may, if it does not run.
+    /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
     fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
         let (mut room, mut stopped) = (room.clone(), 0);
         for task in tasks {
@@ -334,8 +335,8 @@ impl<'a> ServicePlan<'a> {
         if stays > self.desired {
             self.drop_surplus();
         }
-        // Replace tasks that do not run first, then the newest tasks. A task on the node of the volumes goes last: it does the work until
-        // that node has the new image.
+        // Replace tasks that do not run first, then the newest tasks. A task on the node that has the service's volumes is replaced last,
+        // because it must keep running until that node has the new image.
         let state = self.input.state;
         self.leaves.sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
         let leaves = self.leaves.clone();
@@ -437,7 +438,8 @@ impl<'a> ServicePlan<'a> {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
                     self.end_rollout(Rollout::Stopped(why));
-                    // After a new size of a volume, the present spec has worked before. An older one would not help.
+                    // If the update only changed the size of a volume, the current spec has already worked. A rollback to an older spec
+                    // would not help.
                     let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());
                     if service.spec().update.rollback && is_new && service.rollback_target().is_some() {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));
@@ -448,7 +450,8 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn failure(&self) -> Option<String> {
-        // While the update waits for another service, older tasks stay, which may have failed long ago.
+        // While the update waits for another service, older tasks stay. They may have failed long ago, so only tasks of the new version
+        // count.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
         if let Some(task) = new().find(|t| has_failed(t)) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());

@@ -1,6 +1,6 @@
-//! Tells people which services will run as other Unix users than today, before that happens.
+//! Tells people which services will run as a different Unix user than they do now, before that happens.
 //!
-//! Machines that an earlier release has installed run all tasks as the node's own user. When they get a runner with root's rights, each
+//! Machines that were installed by an earlier release run all tasks as the node's own user. When they get a runner with root's rights, each
 //! service gets a user of its own, which cannot use the files of the node's own user.
 
 use super::PlanInput;

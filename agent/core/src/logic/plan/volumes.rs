@@ -24,7 +24,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Whether a task that may have the volume has not ended yet. If it is just starting, it would make the deleted folder again.
+/// Whether a task that may have the volume has not ended yet. A task that is just starting would create the deleted folder again.
 fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
     let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
     ending.any(|task| {

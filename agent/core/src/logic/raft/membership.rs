@@ -9,7 +9,7 @@ pub struct Membership {
     pub voters: Vec<MemberId>,
     pub learners: Vec<MemberId>,
     /// Voters of the configuration that the group is leaving. If there are any, the configuration is joint: a decision needs a majority of
-    /// the old voters and one of the new voters.
+    /// the old voters and a majority of the new voters.
     pub outgoing: Vec<MemberId>,
     /// True on the leader while a change is proposed but not applied yet. Also true while a change is complete, but this node has not
     /// stored that durably. After a restart, the node would still need the old members, so no member may give up its seat yet.

@@ -233,12 +233,12 @@ impl Consensus {
         }
     }
 
-    /// Sets whether this member is reluctant: then it is elected only if its log is newer than the logs of the others.
+    /// Sets whether this member is reluctant. A reluctant member is elected only if its log is newer than the logs of the others.
     pub fn set_reluctant(&mut self, reluctant: bool) {
         self.node.raft.set_priority(if reluctant { -1 } else { 0 });
     }
 
-    /// Returns the term and index that the entry has if it is committed.
+    /// Proposes an entry. Returns the term and index that the entry will have if it is committed.
     pub fn propose(&mut self, data: Vec<u8>) -> Result<(u64, u64), NotProposed> {
         self.can_propose()?;
         self.node.propose(Vec::new(), data).map_err(|_| NotProposed::Full)?;

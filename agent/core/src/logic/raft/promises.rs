@@ -1,4 +1,4 @@
-//! Protects the group from a member whose disk is older than its promises (`docs/decisions/0012`).
+//! Protects the group from a member whose disk has lost votes or entries that the member had promised to keep (`docs/decisions/0012`).
 //!
 //! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts the member's part in
 //! elections, and lets the leader send forgotten entries again.
@@ -13,8 +13,8 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// The contexts of a rejection that asks the leader to find the end of this member's log again. An older build ignores such a rejection.
-/// The first one says that entries are certainly missing.
+/// Values for the `context` field of a rejection. Both ask the leader to find the end of this member's log again. `FORGOTTEN` also says
+/// that entries are certainly missing. An older build ignores such a rejection.
 const FORGOTTEN: &[u8] = b"forgotten";
 const UNSURE: &[u8] = b"unsure";
 
@@ -58,7 +58,7 @@ impl Consensus {
         LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
     }
 
-    /// The member that the last message has shown to lack acknowledged entries. It may be this member.
+    /// The member that, according to the last message, has lost entries that it had acknowledged. It may be this member.
     pub fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
@@ -72,13 +72,13 @@ impl Consensus {
         self.last_position() >= self.supported.log
     }
 
-    /// The only voter needs no message for its election, so only the lack of ticks can prevent it.
+    /// A sole voter elects itself without sending a message, so the only way to prevent its election is to withhold ticks.
     pub(super) fn must_not_elect_itself(&self) -> bool {
         let conf = &self.node.store().conf;
         !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()
     }
 
-    /// A member that supports no candidate may be a copy. The others must not take its messages for those of the original.
+    /// A member that supports no candidate may be a clone of another node. The others must not mistake its messages for the original's.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
     }
@@ -88,9 +88,9 @@ impl Consensus {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 let log = LogPosition { term: message.log_term, index: message.index };
-                // A member gets its vote only after it has got the log. So a voter without a log has lost it.
+                // A member becomes a voter only after it has received the log. So a voter with an empty log has lost its log.
                 let is_supported = self.last_index() > 0 && log >= self.supported.log && message.term > self.supported.after_term;
-                // raft-rs rejects a candidate with a lower term, which learns the present term in this way.
+                // raft-rs rejects a candidate with a lower term, and the rejection tells the candidate the current term.
                 is_supported || message.term < self.term()
             }
             MessageType::MsgRequestPreVoteResponse | MessageType::MsgRequestVoteResponse => message.reject || self.may_lead(),
@@ -107,8 +107,9 @@ impl Consensus {
         }
     }
 
-    /// A heartbeat commits entries without comparing them, because the member has acknowledged them. But an old disk may lack them, or have
-    /// entries of an earlier leader in their place. A log certainly matches the leader's only if it ends in the leader's term.
+    /// A heartbeat makes a member commit entries without comparing them with the leader's, because the member has acknowledged them. But an
+    /// old disk may lack them, or have entries of an earlier leader in their place. A log certainly matches the leader's only if it ends in
+    /// the leader's term.
     fn check_commit(&mut self, heartbeat: &mut Message) {
         let is_missing = heartbeat.commit > self.last_index();
         if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {

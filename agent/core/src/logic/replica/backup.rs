@@ -133,10 +133,11 @@ impl Replica {
         if let Some(why) = self.state.why_not_new() {
             return self.refuse(ticket, "exists", format!("only a new cluster takes a backup, and {why}"));
         }
-        // An entry that is not applied yet may let a second node in.
+        // Wait until all entries are applied, because an unapplied entry may admit a second node.
         let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);
         let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.reply(ticket, Answer::Busy) };
-        // The keyring is durable before the state. If the process ends in between, the cluster is still new and has no use for either key.
+        // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
+        // nothing is encrypted with the old or the new key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
         let (mut state, last_index) = (self.state.clone(), self.applied.max(backup.index));
         self.log(Level::Info, format!("restores the backup of cluster {}", backup.state.cluster));

@@ -29,11 +29,12 @@ const ACCOUNT: &str = "acme account";
 /// name.
 const LOOKS_BEFORE_ORDER: u32 = 8;
 
-/// After this many failed checks of a name, which take some seconds, the status shows the reason. In a new cluster, the first checks come
-/// too early.
+/// After this many failed checks of a name, which take some seconds, the status shows the reason. The first failures are not shown, because
+/// in a new cluster the first checks come too early to succeed.
 const LOOKS_BEFORE_REPORT: u32 = 4;
 
-/// When to read a person's certificate again that has ended by the cluster's clock, which may have been wrong.
+/// If a person's certificate has expired according to the cluster's clock, it is read again after this long, because the clock may have
+/// been wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
 impl Replica {
@@ -149,7 +150,7 @@ impl Replica {
         Some(Command::Certificate(change))
     }
 
-    /// The certificates of all public names. If the cluster orders none, only those that people bring.
+    /// The certificates of all public names. If the cluster orders no certificates, lists only those that people have supplied.
     pub(super) fn certificates_view(&self) -> Vec<CertificateView> {
         let now_ms = self.clock.reading(self.now.mono);
         let view = |name: &str| {

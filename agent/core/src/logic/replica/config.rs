@@ -81,7 +81,7 @@ impl Default for Build {
 }
 
 impl Config {
-    /// The newest kind of command that this node can always read, also after a return to the previous program.
+    /// The newest kind of command that this node can always read, even after a return to the previous program.
     pub(super) fn kinds_reported(&self) -> u32 {
         self.on_trial.unwrap_or(u32::MAX).min(self.build.kinds_known)
     }

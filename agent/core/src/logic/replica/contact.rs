@@ -48,7 +48,7 @@ pub(super) struct Contact {
     leaderless_since: Option<u64>,
     next_report: u64,
     asked_at: Option<u64>,
-    /// When the newest report was sent. An answer may belong to an earlier one, for example after a pause of this process.
+    /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
     sent: Option<Now>,
     /// Round trip of the reports. It is smoothed, because the first report to a leader also takes the time of the handshake.
     round_trip_ms: Option<u32>,
@@ -121,8 +121,7 @@ impl Contact {
         self.senders.insert(member, node);
     }
 
-    /// Records that `member` sent a message at `now`. Above the number of members that a joint configuration can have, old entries
-    /// are dropped.
+    /// Records that `member` sent a message at `now`. Drops old entries once the map has as many members as a joint configuration can have.
     pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
         if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
             self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
@@ -267,7 +266,8 @@ impl Replica {
     }
 
     pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
-        // If this node is a copy, the original answers at the recorded address. The other members must learn that before a new address.
+        // If this node runs from a copied data folder, the original node answers at the recorded address. So try that address first: the
+        // other members must learn about the copy before they learn its new address.
         let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));

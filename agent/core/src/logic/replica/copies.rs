@@ -18,7 +18,7 @@ use crate::{
     },
 };
 
-/// How often a copy is read back. This transfers all of its data.
+/// How often a copy is read back to verify it. This transfers all of its data.
 const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Replica {
@@ -138,7 +138,7 @@ impl Replica {
         if matches!(outcome, CopyOutcome::Copied(_) | CopyOutcome::Filled) {
             leading.observed.succeeded(key);
         }
-        // After a success too: the plan must not begin again before the entry below is applied.
+        // Back off even after a success, so that the plan does not start this work again before the entry below is applied.
         leading.observed.back_off(key, self.now.mono);
         let is_new = self.state.given_up_volumes().any(|new| new.record.number == volume && new.import.is_some());
         let failed = |why: &str, is_full: bool| {

@@ -14,7 +14,7 @@ const HEARD_WITHIN_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Disks {
-    /// When the write began that is not complete yet.
+    /// When the current write began; `None` if no write is in progress.
     begun: Option<u64>,
     /// The slowest writes of this window and of the one before, in milliseconds.
     slowest: [u64; 2],
@@ -44,7 +44,7 @@ impl Disks {
         self.free = bytes;
     }
 
-    /// What this node knows about its own disk. A write that does not end counts, too.
+    /// What this node knows about its own disk. A write that is still in progress counts, too.
     pub(super) fn facts(&self, now: u64) -> DiskFacts {
         let age = now - self.window_since;
         let counted = self.slowest.iter().take(2_usize.saturating_sub((age / WINDOW_MS) as usize));
@@ -61,7 +61,8 @@ impl Replica {
         }
     }
 
-    /// The names of managers, and their disks as far as this node knows. The leader knows about all managers, any other node about itself.
+    /// The names of managers, and their disks as far as this node knows. The leader knows about all managers; any other node knows only
+    /// about itself.
     fn disks(&self) -> impl Iterator<Item = (&str, DiskFacts)> {
         let now = self.now.mono;
         let others = self.disks.heard.iter().filter(|_| self.leading.is_some());

@@ -1,20 +1,20 @@
 //! Notices that two processes run as one node, because a data folder was copied to another machine.
 //!
 //! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place. While
-//! it is heard, the reports of the other process are refused. So the other one gets no orders and no Raft messages. No process is stopped:
-//! only a person knows which machine has the right data.
+//! that process keeps sending messages, the reports of the other process are refused. So the other process gets no orders and no Raft
+//! messages. No process is stopped: only a person knows which machine has the right data.
 
 use super::Replica;
 use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
 use std::collections::BTreeMap;
 
-/// Two processes run at once if both were heard during a time of this length. A shorter time may come from late messages.
+/// Two processes count as running at once if their messages overlap for longer than this. Delayed messages can cause a shorter overlap.
 const OVERLAP_MS: u64 = 2_000;
 /// A node gets a new address only after its former process was silent for this long.
 const SILENT_MS: u64 = 3_000;
-/// The same time for a process that is known to be a copy. Most machines restart in less time.
+/// Like `SILENT_MS`, but for a process that is known to be a copy. Most machines restart in less time.
 const COPY_WAITS_MS: u64 = 60_000;
-/// The status names two processes until one of them was silent for this long.
+/// The status reports that a node runs twice until one of the two processes has been silent for this long.
 const NAMED_MS: u64 = 10_000;
 const PROCESSES_MAX: usize = 3;
 
@@ -114,7 +114,8 @@ impl Replica {
         }
     }
 
-    /// Why this node takes no part, if its reports are refused for longer than those of a node with a new address.
+    /// Why this node does not take part in the cluster. `None` unless its reports have been refused for longer than a mere change of
+    /// address would explain.
     pub(super) fn why_refused(&self) -> Option<String> {
         let (first, last) = self.processes.refused?;
         let why = "another machine runs with the same data folder, so this node waits: stop one of the two and delete its data folder";

@@ -1,7 +1,8 @@
 //! Links of hidden nodes: those that the leader cannot call, for example because they are behind a router.
 //!
-//! A hidden node connects to the nodes that may call its tasks, and they use these connections. Two hidden nodes cannot connect to each
-//! other. Both connect to the leader, which every node reaches, and its process for links joins the two connections.
+//! A hidden node opens connections to the nodes that may call its tasks, and those nodes send their calls through these connections. Two
+//! hidden nodes cannot connect to each other. So both connect to the leader, which every node can reach, and the leader's process for links
+//! joins the two connections.
 
 use super::Replica;
 use crate::{
@@ -23,7 +24,7 @@ impl Replica {
             leading.observed.tested(node, address, obstacle, self.now.mono);
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {
-                // This node may have to connect hidden nodes, or no longer.
+                // This node may have to start or stop relaying between hidden nodes.
                 self.orders_changed();
             }
         }
@@ -51,7 +52,7 @@ impl Replica {
                 let callers = self.state.nodes_calling(*node, &self.state.links_of(*node));
                 callers.keys().any(|caller| hidden.contains(caller))
             };
-            // Without such links, the leader needs no process for them.
+            // The leader needs a process for relaying only if one hidden node has a link to another.
             if hidden.iter().any(is_called) {
                 links.connects = hidden.into_iter().collect();
             }

@@ -87,7 +87,7 @@ impl Replica {
         }
     }
 
-    /// The answer for a node that was admitted by the log entry with this time stamp.
+    /// The answer for a node that has been admitted. `stamp_ms` is the time stamp of the log entry that admitted it.
     pub(super) fn admission(&self, node: NodeId, stamp_ms: u64) -> Answer {
         let Some(record) = self.state.nodes.get(&node) else {
             return Answer::Refused { code: "removed", why: format!("node {node} was removed meanwhile") };

@@ -39,7 +39,7 @@ pub(super) struct Leading {
     proposed_to: u64,
     plan_soon: bool,
     planned_at: u64,
-    /// Log index of the newest `ClockSetBack` entry: no command gets a time stamp before it is applied.
+    /// Log index of the newest `ClockSetBack` entry: no command gets a time stamp until that entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) allowances: Allowances,
@@ -195,7 +195,7 @@ impl Replica {
 
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
-            // A node that is joining may run an older program.
+            // Do not raise the ceiling while a join is not applied yet, because the joining node may run an older program.
             Decision::Propose(Command::KindsAllow(_)) if self.unapplied(|command| matches!(command, Command::Join { .. })).is_some() => {
                 false
             }

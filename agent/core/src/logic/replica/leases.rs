@@ -1,8 +1,8 @@
 //! Grants leases (`model::lease`), and gets this node's own.
 //!
-//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that it still leads. So every
-//! later leader begins after the request, and waits for the whole lease before it restores a volume. A lost node gets no lease: the restore
-//! may have begun. The entry that makes the node ready again also cancels this restore.
+//! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that the leader still leads. So
+//! every later leader begins after the request, and waits for the whole lease before it restores a volume. A lost node gets no lease: the
+//! restore may have begun. The entry that makes the node ready again also cancels this restore.
 
 use super::{Replica, reads::Purpose};
 use crate::model::{
@@ -11,7 +11,8 @@ use crate::model::{
     node::NodeState,
 };
 
-/// An answer that takes longer by the wall clock gives no lease. The machine may have slept, and its monotonic clock does not count that.
+/// An answer that takes longer than this, measured by the wall clock, gives no lease. The machine may have slept, and its monotonic clock
+/// does not count that.
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 impl Replica {
@@ -31,7 +32,7 @@ impl Replica {
         }
     }
 
-    /// A majority has confirmed this leader since the report has arrived.
+    /// Called once a majority has confirmed, after the report arrived, that this node still leads.
     pub(super) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
         let answer = self.reported(node, leave_seat, self.may_get_lease(node).then_some(wall_ms));
         self.reply(ticket, answer);

@@ -11,7 +11,7 @@
 //! - `reports.rs`: reports from other nodes
 //! - `contact.rs`: reports of a node that receives no messages from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
-//! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in two machines
+//! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in use on two machines
 //! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
 //! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
@@ -90,7 +90,8 @@ use std::{
 use tasks::Tasks;
 use time::OtherClocks;
 
-/// After a pause of the process, Raft gets at most this many ticks at once. Every timeout needs fewer, and more would block the node.
+/// After a pause of the process, Raft gets at most this many ticks at once. That is enough for every timeout to expire, and more ticks
+/// would block the node.
 const TICKS_FED_MAX: u64 = 100;
 /// Take a snapshot after this many applied entries.
 const ENTRIES_PER_SNAPSHOT: u64 = 4096;

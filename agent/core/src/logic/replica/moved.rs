@@ -23,12 +23,12 @@ struct NewAddress {
     /// `now`.
     before: String,
     now: String,
-    /// The node itself has reported it. Such an address is not replaced by one that another node has named.
+    /// True if the node itself reported this address. An address that another node names does not replace it then.
     is_reported: bool,
 }
 
 impl Replica {
-    /// The node's address, also if the state does not contain the newest one yet.
+    /// The node's address, even if the state does not contain the newest one yet.
     pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
         let moved = self.moved.0.get(&node.id).filter(|moved| moved.before == node.address);
         moved.map_or(&node.address, |moved| &moved.now).clone()
@@ -39,13 +39,14 @@ impl Replica {
         self.learn_address(node, address, true);
     }
 
-    /// A node has reported the address that the state contains. So any other one is old: a member whose log was behind may have named it.
+    /// A node has reported the address that the state contains. So any other address for this node is old, and may have come from a member
+    /// whose log was behind.
     pub(super) fn confirm_address(&mut self, node: NodeId) {
         self.moved.0.remove(&node);
     }
 
-    /// The leader has answered a report from this address. A member whose log is behind would send its answers to the leader's former
-    /// address, so it would never get the entries with the new one.
+    /// The leader has answered a report from this address. Remember the address. Otherwise a member whose log is behind would send its Raft
+    /// answers to the leader's former address, and would never get the entries that contain the new address.
     pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str) {
         let Some(record) = self.state.nodes.get(&leader).filter(|_| self.consensus.is_some()) else { return };
         if record.address == address {

@@ -1,4 +1,4 @@
-//! What a leader does about nodes with old data: it gives them their seats again, and names in the status what it has found.
+//! What a leader does about nodes with old data: it gives them their seats again, and reports its findings in the status.
 
 use super::Replica;
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How long the status names something that has happened.
+/// How long the status keeps reporting such an incident.
 const NAMED_MS: u64 = 3_600_000;
 /// A deposed leader steps down within this time.
 const STEPS_DOWN_WITHIN_MS: u64 = 4_000;
@@ -36,7 +36,7 @@ impl Replica {
         if let Some(leading) = &mut self.leading {
             leading.old_data.forgetful = Some((member, self.applied, self.now.mono));
         } else {
-            // The process may not have started again: a virtual machine can return to a snapshot together with its memory.
+            // This can happen without a restart of the process: a virtual machine can be reverted to a snapshot that includes its memory.
             self.returning.ask(self.now.mono);
             self.log(Level::Warn, "this node lacks log entries that it has acknowledged: its data folder is an old copy".into());
         }
@@ -49,7 +49,8 @@ impl Replica {
         if report.applied > consensus.last_index() {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
-        // The disk is from before the node got its seat. If only the report is that old, the call changes nothing.
+        // If the node reports an older seat or none, its disk dates from before it got its seat, so give it the seat again. If the report
+        // is merely outdated, the call changes nothing.
         let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
         if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
             && is_settled

@@ -62,7 +62,7 @@ impl Replica {
     }
 
     /// Refuses a command that adds data if the state is too large. First checks an estimate, which is cheap: the size of the last snapshot.
-    /// It may contain data that was deleted since. So if the estimate is above the limit, the state is encoded and measured.
+    /// The snapshot may contain data that was deleted since. So if the estimate is above the limit, the state is encoded and measured.
     fn check_room(&self) -> Result<(), Refusal> {
         if self.consensus.as_ref().is_none_or(|consensus| consensus.state_bytes() <= STATE_BYTES_MAX) {
             return Ok(());

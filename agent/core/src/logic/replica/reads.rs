@@ -15,7 +15,7 @@ struct Read {
     deadline: u64,
 }
 
-/// What waits for the confirmation. See `leases.rs` for the last two.
+/// What waits for the confirmation. See `leases.rs` for `Lease` and `OwnLease`.
 pub(super) enum Purpose {
     Query(Ticket, Query),
     Lease { ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },
@@ -56,7 +56,8 @@ impl Reads {
         self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
     }
 
-    /// Whether a lease of this node waits; `None`: the leader's own. One for each node is enough, and many reads must not crowd it out.
+    /// Whether a lease for node `of` waits for its confirmation; `None` means the leader's own lease. Each node has at most one waiting
+    /// lease. Leases do not use the limit for pending reads, so that many reads cannot block them.
     pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
         self.all().any(|read| match read.purpose {
             Purpose::Query(..) => false,

@@ -75,7 +75,8 @@ impl Replica {
             return Ok(());
         }
         // Some of the remaining managers may have given up their seats without this node's knowledge. Then they cannot elect a leader.
-        // But the managers that still have a seat must not be able to elect one without this node either.
+        // So a recovery is allowed even though a majority seems to be left, but only if the remaining managers have no majority without
+        // this node.
         let all_named = view.missing.iter().all(|n| lost.contains(&n.id));
         let needed = !is_majority(&group, |member| !is_lost(member) && Some(*member) != self.consensus.as_ref().map(|c| c.member()));
         if all_named && needed && self.leaderless_for_ms() >= ELECTS_WITHIN_MS {

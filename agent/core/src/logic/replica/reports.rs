@@ -1,8 +1,8 @@
 //! Reports from other nodes, and how much of them becomes log entries.
 //!
 //! A faulty or malicious node may send reports at any rate, with different content each time. The leader renews the node's record only for
-//! changes that matter, and limits the entries to what an honest node with many busy tasks needs. Changes that it leaves out are also in
-//! the node's next report.
+//! changes that matter, and limits the entries to what an honest node with many busy tasks needs. A change that the leader leaves out is
+//! not lost, because the node's next report contains it again.
 
 use super::Replica;
 use crate::model::{
@@ -70,7 +70,7 @@ pub(super) fn is_outdated(record: &NodeRecord, address: &str, cpus: u32, memory:
     record.address != address || record.commands_known != commands_known || resized
 }
 
-/// What must change because a node's configuration has another name or other labels than its record.
+/// What must change because a node's configuration has a different name or different labels than its record.
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Description {
     pub command: Option<Command>,
@@ -93,7 +93,7 @@ impl Replica {
         }
         if self.leading.is_none() {
             self.hear_address(report.node, &report.address);
-            // The former leader may have started again before this node has missed it.
+            // Do not redirect a node to itself: the former leader may have restarted before this node noticed that it was gone.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
                 None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses(), log: self.log_facts() },
                 _ => self.redirect(),
@@ -184,7 +184,7 @@ impl Replica {
         }
     }
 
-    /// Takes over the name and the labels of the node's configuration. Earlier releases do not report them.
+    /// Adopts the name and the labels from the node's configuration. Earlier releases do not report them.
     fn handle_reported_description(&mut self, report: &Report) {
         let Some(node) = self.state.nodes.get(&report.node).filter(|_| !report.name.is_empty()) else { return };
         let Description { command, refused_labels } = self.description(node, &report.name, &report.labels);
@@ -209,7 +209,7 @@ impl Replica {
         refused.filter_map(problem).collect()
     }
 
-    /// Takes over news that the state does not contain yet. The next plan turns it into a log entry.
+    /// Queues the news in a report that the state does not contain yet. The next plan turns it into a log entry.
     fn record_news(&mut self, report: Report, outdated: bool) {
         let tasks = self.state.news_of(report.node, &report.tasks);
         if !tasks.is_empty() {

@@ -118,7 +118,7 @@ impl Replica {
         }
         let mut token = None;
         let command = match op {
-            // Older builds know the first project's changes in another form.
+            // Older builds expect changes to the first project as different commands, so convert them.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {

@@ -2,8 +2,8 @@
 //!
 //! So the member first sends a report to the nodes that it knows, and takes no part in elections until they have answered. The answers say
 //! where their logs end. From then on it supports only candidates that have these entries. It waits only for a limited time, because a
-//! majority must be able to start without the others. So a leader keeps asking the nodes that it has lost. `docs/decisions/0012` explains
-//! the limits.
+//! majority must be able to start without the others. Because the member may stop waiting too early, a leader keeps asking the nodes that
+//! it has lost. `docs/decisions/0012` explains the limits.
 
 use super::Replica;
 use crate::{
@@ -29,7 +29,7 @@ pub(super) struct Returning {
     asking: Option<Asking>,
     /// The newest committed entry of another member. Every rightful leader has it.
     committed: LogPosition,
-    /// The end of the newest log of another voter, and until when candidates need it.
+    /// Where the newest log among the other voters ends, and until when a candidate's log must reach that position.
     preferred: (LogPosition, u64),
     /// The highest term of another voter.
     term: u64,
@@ -40,12 +40,12 @@ struct Asking {
     /// When the waiting times begin. It may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
-    /// When the last report began, if it has tried all addresses and has found no leader.
+    /// When the last report began. Set only if that report tried all addresses and found no leader.
     tried_at: Option<u64>,
 }
 
 impl Returning {
-    /// Begins to ask. Before `since`, only the answer of a leader ends this.
+    /// Begins to ask the other nodes where their logs end. Before the time `since`, only a leader's answer ends the asking.
     pub(super) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
         self.asking = Some(Asking { since, answered: BTreeSet::new(), tried_at: None });
@@ -130,7 +130,7 @@ impl Replica {
         is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
     }
 
-    /// The nodes that may be managers without this node's knowledge. For a leader, these are the lost ones.
+    /// The nodes that may be managers without this node's knowledge. If this node leads, only lost nodes count.
     pub(super) fn possible_managers(&self) -> impl Iterator<Item = ManagerAddress> {
         let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
         let is_unknown = |node: &&NodeRecord| if self.leading.is_some() { node.state == NodeState::Lost } else { node.member.is_none() };

@@ -130,7 +130,7 @@ impl Replica {
         true
     }
 
-    /// Whether the stored keys of `ca` must be kept. They must if `ca` takes part in the current rotation, or if one of this node's
+    /// Whether the stored keys of `ca` must be kept. They must be kept if `ca` takes part in the current rotation, or if one of this node's
     /// certificates depends on `ca`. The second check is for a node that is far behind: it can get a certificate from the new CA before it
     /// applies the start of the rotation. If the certificate status is unknown, the keys are kept.
     fn must_keep_keys_of(&self, ca: &[u8]) -> bool {

@@ -56,7 +56,7 @@ impl Replica {
             Kind::Begin(batch, member) => {
                 let restored =
                     Restored { member: Some(member), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
-                // This process has just written the data.
+                // This process has just written the data, so it need not ask other nodes whether its disk is old.
                 self.resume(member, &restored).map(|()| self.returning = Returning::default())
             }
             Kind::Take(member) => self.resume(member, &Restored { member: Some(member), ..Restored::default() }),
@@ -213,8 +213,8 @@ impl Replica {
 
     /// Whether `from` may send messages as `member`. A node may do this only for its own seat; its certificate identifies the node. If the
     /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only from a
-    /// node that is known to be a manager in another way. It is refused if this node leads, because a leader's state is never behind. It is
-    /// also refused if the seat is an old one, because such a seat was given up for good.
+    /// node that this node knows to be a manager from some other source. It is refused if this node leads, because a leader's state is
+    /// never behind. It is also refused if the seat is an old one, because such a seat was given up for good.
     fn may_send_as(&self, from: NodeId, member: MemberId) -> bool {
         match self.state.node_of_member(member) {
             Some(owner) => owner.id == from,

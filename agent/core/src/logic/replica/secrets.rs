@@ -56,7 +56,7 @@ impl Replica {
         self.reply(ticket, Answer::RegistryLogin(login));
     }
 
-    /// The value for a node or a service. They never get the key of the cluster's backups.
+    /// Decrypts a secret for a node or a service. Returns `None` for the key of the cluster's backups, which nodes and services never get.
     pub(super) fn open_secret(&self, key: &SecretName, record: &SecretRecord) -> Option<SecretValue> {
         let sealer = Sealer::new(&self.config.keyring.as_ref().filter(|_| !key.is_backup_key())?.secrets_key);
         sealer.open(&codec::encode(key), &record.sealed).map(SecretValue::new)

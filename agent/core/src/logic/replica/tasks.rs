@@ -1,9 +1,9 @@
 //! This node's tasks: gets the orders for them, and reports their state to the cluster.
 //!
 //! A Raft member reads its orders from its own copy of the state; any other node gets them in the answer to a report. When the daemon
-//! starts, its copy of the state may be old. So the daemon uses the copy only once it has reached the log index that a leader has named
-//! since the start. After each input, the daemon compares the cluster's record of the tasks with the supervisor's data. It reports a
-//! difference until the record is correct.
+//! starts, its copy of the state may be old. So the daemon uses the copy only once the copy has reached a log index that a leader has named
+//! since the daemon started. After each input, the daemon compares the cluster's record of the tasks with the supervisor's data. It reports
+//! a difference until the record is correct.
 //!
 //! The last orders of a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows these
 //! stored orders after a while. Until then running tasks keep running, but tasks that end are not started again.
@@ -200,7 +200,7 @@ impl Replica {
     }
 
     /// The leader takes a public port out of the table as soon as it places a task of the service here. But an image may take minutes to
-    /// arrive. So an open port leads to the other tasks until this one starts (`free_ports_for`).
+    /// arrive. So a port that is already open keeps forwarding to the service's other tasks until the local task starts (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
         for port in self.tasks.links.iter().flat_map(|before| &before.published) {
             if self.tasks.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {

@@ -128,7 +128,7 @@ impl Replica {
     }
 }
 
-/// The median of the `most` clocks that are closest together, if they show about the same time.
+/// Picks the group of `most` clocks that are closest together. Returns their median if they show about the same time.
 fn agreement(mut clocks: Vec<u64>, most: usize) -> Option<u64> {
     clocks.sort_unstable();
     let spread = |window: &&[u64]| window[most - 1] - window[0];

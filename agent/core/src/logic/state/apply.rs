@@ -250,7 +250,7 @@ impl State {
         }
         self.settings = new;
         if !self.sets_dns() {
-            // The records belong to people from now on.
+            // The cluster no longer manages the DNS records, so it forgets them and leaves them to people.
             self.dns_names = None;
         }
     }

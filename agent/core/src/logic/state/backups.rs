@@ -1,7 +1,7 @@
 //! What decides when a volume is copied: the options in cluster.js, the time zone of its node, and the links of its services.
 //!
-//! A database often lists files that another service stores. If the database is copied first, the copy of the files has all that it lists,
-//! except for files that were deleted in between.
+//! A database often refers to files that another service stores. If the database is copied first, the copy of the files contains every file
+//! that the database's copy refers to, except for files that were deleted in between.
 
 use super::{State, apply::Outcome};
 use crate::model::{
@@ -16,7 +16,8 @@ use crate::model::{
 };
 use std::collections::BTreeSet;
 
-/// Parts of the names of images. All services of a Compose file link to each other, so their links do not show which one is the database.
+/// An image whose name contains one of these words counts as a database. Links cannot identify the database, because all services of a
+/// Compose file link to each other.
 const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
 
 impl State {
@@ -29,8 +30,8 @@ impl State {
         self.backups_of(volume).map_or(&NIGHTLY, |backups| backups.of(volume))
     }
 
-    /// This volume and those that are copied in one go with it, in their order. These are the project's volumes whose services are
-    /// connected by links in any direction, unless they are copied less often.
+    /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
+    /// services are connected by links in any direction. Volumes that are copied less often than this volume are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
         let project = Project::of(name);
         let own = || self.services.values().filter(|service| project.owns(&service.name));
@@ -68,7 +69,7 @@ impl State {
         self.zone_rule(node).and_then(|rule| Zone::parse(rule).ok()).unwrap_or(Zone::UTC)
     }
 
-    /// The command that records the time zone that a node reports, if the state needs it and lacks it.
+    /// The command that records a node's reported time zone. `None` if the state already has this zone or does not need it.
     pub fn zone_change(&self, node: NodeId, rule: &str) -> Option<Command> {
         let is_news = self.zone_rule(node).unwrap_or_default() != rule && self.volumes_on(node).next().is_some() && is_rule(rule);
         (is_news && self.nodes.contains_key(&node)).then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))

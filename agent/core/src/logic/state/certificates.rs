@@ -1,5 +1,5 @@
-//! Certificates and their orders. The state itself refuses a second order for a name, and one that is too early. So no wrong plan or former
-//! leader can exceed the limits of an authority, after which a name would have no certificate for a week.
+//! Certificates and their orders. The state itself refuses a second order for a name, and an order that comes too early. So neither a
+//! faulty plan nor a former leader can exceed an authority's limits. Exceeding them would leave a name without a certificate for a week.
 
 use super::{SetBack, State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -87,7 +87,8 @@ impl State {
         })
     }
 
-    /// Stands for the present value of a secret, where a certificate from an authority has its URL. `None`: the secret is not set.
+    /// A text that identifies the current value of a secret. A certificate that was read from the secret stores this text in place of an
+    /// authority's URL. `None`: the secret is not set.
     pub fn source_of(&self, secret: &SecretName) -> Option<String> {
         let sealed = &self.secrets.as_ref()?.get(secret)?.sealed;
         Some(format!("secret {:016x}", codec::fingerprint(sealed)))
@@ -209,14 +210,14 @@ impl State {
 }
 
 impl CertificateRecord {
-    /// The order, if it is at this authority. An order at another one does not count: a person has changed the option `certificates` since
-    /// it began.
+    /// The order, if it is at this authority. An order at a different authority does not count, because a person has changed the option
+    /// `certificates` since that order began.
     pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
         self.order.as_ref().filter(|order| order.authority == authority)
     }
 
-    /// Whether the record matters at this time even if the name is not public: the certificate is valid, or a limit counts. So a service
-    /// that was removed and comes back needs no new certificate.
+    /// Whether the record matters at this time even if the name is not public: the certificate is still valid, or a limit on new orders
+    /// still applies. So a service that was removed and comes back needs no new certificate.
     pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
             || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
@@ -240,7 +241,7 @@ impl CertificateRecord {
 
 impl SetBack {
     pub(super) fn correct_certificate(self, record: &mut CertificateRecord) {
-        // The times in `issued` are by the authority's clock.
+        // The times in `issued` are not corrected, because they come from the authority's clock.
         record.order.iter_mut().for_each(|order| self.correct(&mut order.since_ms));
         record.problem.iter_mut().for_each(|problem| self.correct(&mut problem.not_before_ms));
         record.finalized.iter_mut().for_each(|one| self.correct(&mut one.at_ms));

@@ -1,7 +1,7 @@
 //! The last answers to each client, so that a repeated request is not applied twice.
 //!
 //! The state forgets a client only if there is little room for new clients, and only if the client's requests are too old to be repeated.
-//! The leader measures this with its own monotonic clock. If it can forget no client, new clients must wait.
+//! The leader measures their age with its own monotonic clock. If it can forget no client, new clients must wait.
 
 use super::apply::Outcome;
 use crate::model::{

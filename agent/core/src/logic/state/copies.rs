@@ -1,7 +1,7 @@
 //! Copies of volumes: which node has them, and which of them are due.
 //!
 //! A repository belongs to one volume, by its number, and is on another node or in a bucket. When a copy takes the place of a lost volume,
-//! its repository belongs to the new one. It is deleted with the data of its volume.
+//! the repository then belongs to the new volume. A repository is deleted together with the data of its volume.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -38,7 +38,8 @@ impl State {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
-    /// A copy of the volume is due, and of the volumes of linked services. The leader lets their nodes make them.
+    /// Marks a copy as due for this volume and for the volumes of linked services. The leader then tells the volumes' nodes to make the
+    /// copies.
     pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') {
@@ -74,7 +75,7 @@ impl State {
         Outcome::Done
     }
 
-    /// For how long a repository takes copies. It is deleted when the next one has done so too.
+    /// For how long a repository accepts new copies. It is deleted once its successor has also accepted copies for this long.
     fn kept_ms(&self, volume: &str) -> u64 {
         self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
     }
@@ -102,7 +103,7 @@ impl State {
             volumes.last += 1;
             volumes.last
         });
-        // The node of an earlier repository may be lost or full.
+        // Cancel pending copies into the volume's other repositories, because their nodes may be lost or full.
         for (_, other) in volumes.repositories.iter_mut().filter(|(other, copies)| copies.volume == volume.number && **other != number) {
             other.is_due = false;
             other.is_over |= other.newest.is_none();
@@ -123,8 +124,9 @@ impl State {
         self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
     }
 
-    /// Who gets the next copy: the project's bucket if it has one. Otherwise the same node as last time, because then only changes are
-    /// copied, or the next node if that one is full. The first copy goes to the node with the fewest repositories.
+    /// Where the next copy goes. If the project has a bucket, the copy goes there. Otherwise it goes to the same node as last time, because
+    /// then only changes are copied. If that node is full, it goes to the next node. The first copy goes to the node with the fewest
+    /// repositories.
     pub fn keeper_for(&self, name: &str, volume: &VolumeRecord) -> Option<Keeper> {
         if let Some(bucket) = self.backups_of(name).and_then(|backups| backups.bucket.clone()) {
             return Some(Keeper::Bucket(Box::new(bucket)));
@@ -148,7 +150,7 @@ impl State {
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
-        // A request that came during this copy is for newer data.
+        // A request that came during this copy asks for newer data, so another copy stays due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
@@ -156,10 +158,11 @@ impl State {
         let volume = repository.volume;
         let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
         all.for_each(|copies| thin_out(&mut copies.earlier, listed_max, now));
-        // Copies on the volume's own node, which a restored volume may have, are the least useful ones.
+        // Copies on the volume's own node are the least useful. A restored volume may have such copies.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
-        // Of two repositories with recent copies, the earlier one stays. Otherwise two quick changes of the place would delete all history.
+        // Of two repositories with recent copies, the earlier one stays. Otherwise, changing the place for copies twice in a short time
+        // would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
             // Not `changed_ms`: a restore from an old repository changes that, too.
             let at_ms = copies.at_ms().unwrap_or_default();
@@ -207,8 +210,8 @@ impl State {
         }
     }
 
-    /// The new volume is complete and gets its name. The volume whose place it takes is given up, but its data stays until a person deletes
-    /// it: it may be newer than the copy.
+    /// The new volume is complete and gets its name. The volume that it replaces is given up. That volume's data may be newer than the
+    /// copy, so it stays until a person deletes it.
     pub(super) fn replace_by_copy(&mut self, number: u64) -> Outcome {
         let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
         let Some(GivenUpVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else { return Outcome::Done };
@@ -223,7 +226,7 @@ impl State {
         }
         if let Some(volumes) = self.volumes.as_mut().filter(|_| present != 0) {
             volumes.given_up.entry(present).and_modify(|old| old.stays = true);
-            // The next copies go to another node, and the old ones stay until then.
+            // The new volume takes over the old volume's repositories, so the old copies stay until new copies exist on another node.
             volumes.repositories.values_mut().filter(|copies| copies.volume == present).for_each(|copies| copies.volume = number);
         }
         Outcome::Done
@@ -251,7 +254,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The volumes of lost nodes whose newest copy is on this node.
+    /// The volumes that are on a lost node and have their newest copy on `node`.
     pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
         let newest = |volume: u64| {
             let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
@@ -268,7 +271,8 @@ impl State {
     }
 }
 
-/// Drops copies from the list until `max` are left: those that leave the smallest gap for their age. The first and the last stay.
+/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves the smallest gap relative to its age.
+/// The first and the last stay.
 fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64) {
     while copies.len() > max {
         let gap = |at: &usize| {

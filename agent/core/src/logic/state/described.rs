@@ -15,15 +15,15 @@ use std::collections::BTreeMap;
 type Labels = BTreeMap<String, String>;
 
 impl State {
-    /// The name and labels that a node gets if its configuration has these; `None` if nothing changes.
+    /// The name and labels that a node gets if its configuration asks for `name` and `labels`; `None` if nothing changes.
     ///
     /// # Errors
-    /// The node's token does not allow the labels, or they or the name are too long.
+    /// The node's token does not allow the labels, or the labels or the name are too long.
     pub fn description_of(&self, node: &NodeRecord, name: &str, labels: &Labels) -> Result<Option<(String, Labels)>, String> {
         if !self.allows(KIND_OF_DESCRIPTIONS) {
             return Ok(None);
         }
-        // The leader asks this for each report. Long texts from a node must get into neither the log nor the status.
+        // The leader asks this for each report. The check keeps long texts from a node out of the log and the status.
         let is_long = |(key, value): (&String, &String)| join::is_invalid_text(key) || join::is_invalid_text(value);
         if join::is_invalid_name(name) || labels.len() > LABELS_MAX || labels.iter().any(is_long) {
             return Err("the node's name or labels are not valid".into());

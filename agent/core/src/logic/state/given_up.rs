@@ -55,7 +55,7 @@ impl State {
     pub(super) fn give_up_volume(&mut self, name: &str) -> Result<(), Outcome> {
         let since_ms = self.stamp_ms;
         let Some(volumes) = &mut self.volumes else { return Ok(()) };
-        // A folder of the node belongs to the node. It only loses its record.
+        // A name that begins with `/` is a folder that belongs to the node. Only its record is removed, and its data is not deleted.
         if !name.starts_with('/') && volumes.given_up.len() >= VOLUMES_MAX {
             let remedy = "`disco volume rm NAME.NUMBER` deletes the data of one";
             return Err(Outcome::refused("limit", format!("the data of {VOLUMES_MAX} given-up volumes is still there: {remedy}")));
@@ -80,7 +80,7 @@ impl State {
         self.update_service_health();
     }
 
-    /// Brings a given-up volume back. `replace`: do this even if another volume has its name, which is then given up.
+    /// Brings a given-up volume back. `replace`: do this even if another volume has the same name. That other volume is then given up.
     pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> Outcome {
         let volume = match self.given_up_volume(number) {
             Ok(volume) => volume.clone(),
@@ -176,7 +176,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Deletes the records of given-up volumes and of copies whose node was removed: their data is lost with the node.
+    /// Deletes the records of the given-up volumes and the copies on a removed node, because their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));

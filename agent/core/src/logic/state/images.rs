@@ -80,8 +80,8 @@ impl State {
         specs.any(|spec| uses_image(spec, name)) || self.files_of_modules().any(|image| image.name == name)
     }
 
-    /// The images that every manager must have: the pushed ones, earlier ones of the same names that services may still need, and the files
-    /// from beside cluster.js that services or the kept modules name.
+    /// The images that every manager must have. These are the pushed images, their earlier versions that services may still need, and the
+    /// files from beside cluster.js that are named by services or by the kept modules.
     pub fn images_of_managers(&self) -> Vec<Image> {
         let is_pushed = |image: &Image| self.images.iter().any(|images| images.contains_key(&full_name(&image.name)));
         let specs = self.services.values().flat_map(|service| service.specs.values());
@@ -94,14 +94,15 @@ impl State {
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
-    /// The files from beside cluster.js that any kept modules name: a return to earlier modules needs them.
+    /// The files from beside cluster.js that are named by any kept version of the modules. A rollback to earlier modules needs them.
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {
         let sets = self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
         sets.flat_map(|(project, sets)| sets.iter().flat_map(|set| FileList::of(&set.files).images(project)))
     }
 
-    /// A folder beside cluster.js that a container writes to is a volume. It gets the folder's content once, when it is created. So a
-    /// service whose volume exists keeps the content that it was declared with: later changes of the folder are no changes of the service.
+    /// If a container writes to a folder from beside cluster.js, that folder becomes a volume. The volume gets the folder's content only
+    /// once, when it is created. So once the volume exists, the service keeps the content that it was declared with, and later changes to
+    /// the folder do not count as changes to the service.
     pub fn keep_contents(&self, declaration: &mut Declaration) {
         for (name, spec) in &mut declaration.services {
             let known = self.services.get(name).and_then(|service| service.spec().container.as_deref());
@@ -119,8 +120,9 @@ impl State {
         }
     }
 
-    /// The nodes, except `me`, that have the files of this image, as far as the state tells: those with a running task of it and, if it was
-    /// pushed, the managers. The list begins with a different node for each `me`, so that nodes do not all ask the same one first.
+    /// The nodes, except `me`, that have the files of this image, as far as the state tells: the nodes that run a task with this image and,
+    /// if the image was pushed, the managers. The list begins with a different node for each `me`, so that nodes do not all ask the same
+    /// one first.
     pub fn nodes_with_image(&self, digest: Digest, is_pushed: bool, me: NodeId) -> Vec<&NodeRecord> {
         let has_it = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.digests().any(|one| one == digest));
         let runs_it = |node: &NodeRecord| {

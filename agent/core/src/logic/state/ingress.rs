@@ -1,4 +1,4 @@
-//! Public names: which service has which, and what the nodes that serve them must know (`model/ingress.rs`).
+//! Public names: which service has which name, and what a node must know to serve these names (`model/ingress.rs`).
 
 use super::{State, apply::Outcome};
 use crate::model::{
@@ -65,7 +65,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The full names of the public services, with the port to which requests lead.
+    /// For each public service: its full name, its option `public`, and the port that receives the requests.
     pub fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
         self.services.values().filter_map(|service| {
             let spec = service.spec();
@@ -76,7 +76,7 @@ impl State {
     /// Checks the public names of a declaration. `services` are all services that the project will have, with full names.
     ///
     /// # Errors
-    /// Two services have the same name, or there are too many names.
+    /// Two services have conflicting public names or certificates, or there are too many public names.
     pub fn check_public(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
@@ -101,7 +101,8 @@ impl State {
                 }
             }
         }
-        // Another project could otherwise replace the certificate of a name, or stop its renewal.
+        // If a service brings its own certificate for a host, no other project may use that host. Otherwise one project could replace the
+        // certificate of another project, or stop its renewal.
         for (name, service) in &known {
             let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| Project::of(other) != Project::of(service)) else {
                 continue;
@@ -109,7 +110,8 @@ impl State {
             let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
             return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
         }
-        // Another project could otherwise get the visitors of a name with `*`, and their cookies, under that name's certificate.
+        // A name with `*` must not cover a name of another project. Otherwise that project could get the visitors of the `*` name, and
+        // their cookies, under the certificate of the `*` name.
         for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
             let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
             if let Some((name, service)) =

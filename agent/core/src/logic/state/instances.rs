@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 
 /// The limit for launches per hour counts the launches within this time.
 pub(in crate::logic) const HOUR_MS: u64 = 3_600_000;
-/// The minimum number of launches to remember, even if fewer are allowed.
+/// The minimum number of launches to remember, even if the hourly limit is lower.
 const LAUNCHES_KEPT: usize = 64;
 
 impl State {
@@ -51,7 +51,8 @@ impl State {
 
     pub(super) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> Outcome {
         let stamp = self.stamp_ms;
-        // Keep this many launches even if they seem older than an hour. If the cluster's time jumped ahead, the leader still counts them.
+        // Keep this many launches even if they seem older than an hour. They may only seem so old because the cluster's time jumped ahead,
+        // and then the leader must still count them.
         let kept = if self.allows(6) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
         while self.launches.len() > kept && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp) {
             self.launches.pop_front();

@@ -87,7 +87,7 @@ impl State {
         }
     }
 
-    /// The token with this key. The token may come from any build.
+    /// The token with this key. Also finds tokens for which an earlier build stored only a hash.
     pub fn token_by_key(&self, key: &TokenKey) -> Option<&TokenRecord> {
         let is_it = |record: &&TokenRecord| match &record.key {
             Some(known) => known == key,
@@ -186,7 +186,7 @@ impl State {
         Ok(token.role)
     }
 
-    /// Uses a launch token. It is valid until its machine must end, and admits only one node.
+    /// Uses a launch token. The token admits only one node, and is valid until its machine is marked for termination.
     fn use_launch(&mut self, operation: OperationId, node: NodeId) -> Result<Role, Outcome> {
         let Some(instance) = self.instances.get_mut(&operation) else {
             return Err(Outcome::refused("token_unknown", "the launch this token belongs to is not known".into()));
@@ -236,7 +236,7 @@ impl State {
 /// The labels of a node: those from its token, and the node's own values where the token allows any value.
 ///
 /// # Errors
-/// The node has a label that its token does not allow: placement and the choice of managers trust labels.
+/// The node has a label that its token does not allow. This is refused because placement and the choice of managers trust labels.
 pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
     let is_allowed =
         |(key, value): &(&String, &String)| token.get(*key).is_some_and(|allowed| allowed.as_ref().is_none_or(|allowed| allowed == *value));

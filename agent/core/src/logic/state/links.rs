@@ -67,7 +67,7 @@ impl State {
 
     /// The nodes that may connect to tasks of this node, and their addresses. `table`: the links of this node.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
-        // A caller without a service stands for visitors, and any node may forward them.
+        // A caller with an empty service name means visitors, and any node may forward their connections.
         let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
         let others = self.nodes.values().filter(|other| other.id != node && may_call(&other.id));
         others.map(|other| (other.id, other.address.clone())).collect()
@@ -104,13 +104,13 @@ impl State {
         self.services.get(&task.service)?.specs.get(&task.version)
     }
 
-    /// For `TaskOrder::link_ports`.
+    /// Computes `TaskOrder::link_ports`: for each link, the first port of its target.
     pub(super) fn link_ports(&self, spec: &ServiceSpec) -> BTreeMap<String, u16> {
         let port = |service: &String| self.first_port(self.services.get(service)?.spec());
         spec.links.iter().flatten().filter_map(|(name, service)| Some((name.clone(), port(service)?))).collect()
     }
 
-    /// The first TCP port that the service declares, or that of its address outside the cluster.
+    /// The first TCP port that the service declares. For an external service, the port in its address.
     pub(super) fn first_port(&self, spec: &ServiceSpec) -> Option<u16> {
         let outside = spec.external.as_ref().and_then(|address| address.rsplit_once(':')?.1.parse().ok());
         outside.or(spec.ports.iter().find(|port| !port.udp).map(|port| port.port))

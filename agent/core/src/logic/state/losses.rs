@@ -1,7 +1,8 @@
-//! `on_loss`: the newest copies take the place of the volumes of a lost node, without a person.
+//! `on_loss`: if a node is lost, the cluster automatically replaces its volumes with their newest copies.
 //!
-//! Each task that may write to these volumes must have a lease (`model::lease`) that is over. The volumes that services use together get
-//! their names in one entry. Until then the old volumes are untouched, so the restore is cancelled if their node returns.
+//! Each task that may write to these volumes must have a lease (`model::lease`), and that lease must have expired. If services use several
+//! volumes together, one log entry gives the names of all of them to the new volumes. Until then the old volumes are untouched, so the
+//! restore is cancelled if their node returns.
 
 use super::{State, apply::Outcome, events::bounded, rough};
 use crate::model::{
@@ -15,7 +16,7 @@ use crate::model::{
 
 /// What the cluster restores if the node of a volume is lost.
 pub struct Loss {
-    /// For how long the node must be silent.
+    /// How long the node must be silent before the restore begins.
     pub after_ms: u64,
     /// The volumes, each with the repository of its newest copy.
     pub parts: Vec<(String, u64)>,
@@ -50,7 +51,7 @@ impl State {
             loss.parts.push((name.to_owned(), repository));
         }
         for task in self.tasks.values().filter(|task| task.node == from && (task.wanted || !task.seen.state.ended())) {
-            // The state does not know which volumes the task of a removed service has.
+            // If the task's service was removed, its spec is gone, so assume that the task uses these volumes.
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_none_or(|spec| spec.data().any(|used| loss.parts.iter().any(|(name, _)| name == used))) {
                 let may_write = || format!("task {}.{} may write to it, and does not stop by itself", task.service, task.number.0);
@@ -67,7 +68,7 @@ impl State {
         self.nodes.get(&node).is_some_and(|node| matches!(node.state, NodeState::Ready | NodeState::Draining))
     }
 
-    /// The new volumes that get the data of copies.
+    /// The new volumes that are being filled from copies.
     fn arriving(&self) -> impl Iterator<Item = (&GivenUpVolume, &CopySource)> {
         self.given_up_volumes().filter(|new| !new.is_over).filter_map(|new| Some((new, new.copy.as_ref()?)))
     }
@@ -96,7 +97,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The new volume with this number has the data of its copy.
+    /// Records that the new volume with this number has received all data from its copy.
     pub(super) fn volume_filled(&mut self, number: u64) -> Outcome {
         self.check_losses();
         let Some(source) = self.change_source(number).filter(|source| !source.together.is_empty()) else {

@@ -176,7 +176,7 @@ pub struct State {
     /// The images that people have pushed, by their full names (kind 7); `None` if there are none.
     #[n(62)]
     pub images: Option<BTreeMap<String, PushedImage>>,
-    /// The problems that were posted to the address in `settings.notify` and have not ended (kind 7); `None`: nothing was posted there yet.
+    /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`: nothing was posted there yet.
     #[n(63)]
     pub noticed: Option<Posted>,
     /// The certificates of public names (kind 7); `None` until the first one is needed.
@@ -185,7 +185,7 @@ pub struct State {
     /// The public names whose DNS records the cluster has set (kind 7); `None` until the first one.
     #[n(65)]
     pub dns_names: Option<BTreeSet<String>>,
-    /// `None`: the cluster was not restored from a backup (kind 7).
+    /// The backup from which the cluster was restored (kind 7); `None` if it was not restored.
     #[n(66)]
     pub origin: Option<Origin>,
 }

@@ -1,7 +1,8 @@
 //! Moves volumes to another node without losing a write.
 //!
-//! The steps are those of [`MoveStep`]. From the last copy on, the state places no task that uses the volumes. One log entry then gives
-//! their names to the new volumes. Until this entry the old volumes are untouched, so a move that fails only has to be forgotten.
+//! The steps are those of [`MoveStep`]. Once the last copy begins, the state places no task that uses the volumes. At the end, one log
+//! entry gives the names of the old volumes to the new ones. Until this entry the old volumes are untouched, so a move that fails only has
+//! to be forgotten.
 
 use super::{State, apply::Outcome, backups::reachable, events::bounded};
 use crate::model::{
@@ -12,7 +13,7 @@ use crate::model::{
     volume::{GivenUpVolume, VolumeRecord},
 };
 
-/// A move ends when one step has failed this often. The waits in between are long enough for a node to restart.
+/// A move is given up when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
 const FAILURES_MAX: u32 = 6;
 
 impl State {
@@ -74,7 +75,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The move, if the part with this repository is its next one.
+    /// The current move, but only if its next part uses this repository.
     fn move_at(&mut self, repository: u64) -> Option<&mut Move> {
         let moving = self.volumes.as_mut()?.moving.as_deref_mut();
         moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
@@ -136,7 +137,7 @@ impl State {
         self.end_move(why);
     }
 
-    /// The volumes stay where they are, and their services may run again.
+    /// Cancels the move. The volumes stay where they are, and their services may run again.
     fn end_move(&mut self, why: &str) -> Outcome {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| new.is_over = true);
@@ -145,8 +146,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Entries that were lost with a majority may have completed the move or ended it. So each node may have the newest data, and both
-    /// keep theirs.
+    /// Ends the move after a recovery. Log entries that were lost with the majority may have completed or cancelled the move. So either
+    /// node may have the newest data, and both nodes keep their data.
     pub(super) fn recover_move(&mut self) {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));

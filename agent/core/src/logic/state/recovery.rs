@@ -10,7 +10,7 @@ const NUMBERS_JUMP: u64 = 1 << 20;
 
 impl State {
     /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The other nodes stay in the cluster and get
-    /// new seats later. So do lost managers that have volumes: a person must give up this data first, or repair the machine. Returns the
+    /// new seats later. Lost managers that have volumes also stay, until a person gives up their data or repairs the machine. Returns the
     /// new seat.
     pub fn recover(&mut self, me: NodeId, lost: &[NodeId], from_index: u64) -> MemberId {
         self.epoch += 1;
@@ -21,7 +21,7 @@ impl State {
         if self.allows(7) {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += NUMBERS_JUMP;
-            // The lost entries may have brought such a volume back, so its time begins again.
+            // The lost entries may have brought a given-up volume back, so restart the time until its deletion.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
         }

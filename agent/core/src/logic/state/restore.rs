@@ -1,7 +1,7 @@
 //! The backup of a whole cluster, and how a new cluster takes its content (`disco backup`, `disco restore`).
 //!
-//! The new cluster keeps its own id, CA, node and machine. So the nodes and machines of the old cluster are strangers to it, and the reverse.
-//! It takes what people have put into the old one: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! The new cluster keeps its own id, CA, node and machine. So neither cluster recognizes the nodes and machines of the other. The new
+//! cluster takes what people have put into the old one: services, scripts, keys, secrets, certificates, and the records of volumes.
 
 use super::State;
 use crate::{
@@ -22,14 +22,14 @@ use crate::{
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// In place of `ScriptRecord::digest` if a backup has changed the project's services. The next declaration of the same modules then counts
-/// as a repeated one, so that it does not undo what people have changed by hand.
+/// Stored in `ScriptRecord::digest` if making the backup changed the project's services. The next declaration of the same modules then
+/// counts as a repetition, so that it does not undo what people have changed by hand.
 pub(super) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterBackup {
-    /// The log index of the state. Keys and modules have indexes as their versions, so the new log must begin after this one.
+    /// The log index of the state. Keys and modules have indexes as their versions, so the new log must begin after this index.
     #[n(0)]
     pub index: u64,
     /// When the backup was made, in milliseconds since 1970.
@@ -93,7 +93,8 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
-    /// A volume that began with the files of a folder does not need them again. They are not in the backup, and tasks would wait for them.
+    /// Removes the initial files from the mounts of volumes that exist already. Such a volume does not need the files again. They are not
+    /// in the backup, so tasks would otherwise wait for them.
     fn forget_first_contents(&mut self) {
         let mut changed = BTreeSet::new();
         for service in self.services.values_mut() {
@@ -116,7 +117,7 @@ impl State {
         self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
     }
 
-    /// Why this cluster cannot take a backup. `None`: it is new, and has one node.
+    /// Why a backup cannot be restored into this cluster. `None`: it is new, and has one node.
     pub fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
         if self.origin.is_some() {
@@ -131,9 +132,10 @@ impl State {
         }
     }
 
-    /// Takes the content of a backup. `me`, the only node, gets a new seat, which this returns. `nodes`: see [`Origin::awaited_nodes`].
+    /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the seat. `nodes`: see
+    /// [`Origin::awaited_nodes`].
     ///
-    /// The code names every field of the state, so that a new field does not compile before its author has decided whether it comes back.
+    /// The code names every field of the state, so that a new field does not compile before its author has decided whether to restore it.
     pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
         #[rustfmt::skip]
         let State {
@@ -179,7 +181,8 @@ impl State {
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);
-            // The old cluster may have made further copies after the backup. `--at` must not get one of these.
+            // The old cluster may have made further copies after the backup. List the newest known copy by its id, so that `--at` does not
+            // select one of those later copies.
             copies.earlier.extend(copies.newest.as_ref().and_then(EarlierCopy::of));
             copies.newest = copies.newest.take().map(|copy| CopyRecord { snapshot: LATEST.into(), ..copy });
             (copies.is_due, copies.failures, copies.problem) = Default::default();
@@ -187,7 +190,7 @@ impl State {
         self.forget_unused_copies();
     }
 
-    /// Forgets the repositories of an earlier cluster whose volumes are gone. Their files stay in the bucket.
+    /// Forgets each repository that came from an earlier cluster, once its volume is gone. Their files stay in the bucket.
     pub(super) fn forget_unused_copies(&mut self) {
         let Some(volumes) = self.volumes.as_mut().filter(|_| self.origin.is_some()) else { return };
         volumes.repositories.retain(|number, copies| {
@@ -197,7 +200,8 @@ impl State {
         });
     }
 
-    /// Ends the wait for nodes if enough are ready. `wanted`: a person who scales to fewer nodes does not want to wait for more.
+    /// Ends the wait for nodes if enough are ready. Waits for at most `wanted` nodes, because a person who scales down does not want to
+    /// wait for more.
     pub(super) fn count_awaited_nodes(&mut self, wanted: u32) {
         let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
         if let Some(Origin { awaited_nodes, .. }) = &mut self.origin {

@@ -97,8 +97,8 @@ impl ServiceRecord {
 }
 
 impl SetBack {
-    /// Lets the leader compute the next time again. The stored time comes from the wrong clock: it may be far in the future, and all runs
-    /// until then would be lost.
+    /// Lets the leader compute the next time again. The stored time came from a clock that was wrong: it may be far in the future, and all
+    /// runs until then would be lost.
     pub(super) fn correct_runs(self, runs: &mut Runs) {
         runs.next_ms = None;
         runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));

@@ -50,7 +50,7 @@ impl State {
         Outcome::Done
     }
 
-    /// `leader()` of modules that come into force runs once, even if the leader stays the same.
+    /// Makes `leader()` run once for the modules that come into force, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
         // Earlier releases (before kind 7) call it only after an election.
         let calls_again = self.allows(7);
@@ -192,7 +192,7 @@ impl State {
     pub(super) fn script_led(&mut self, project: &Project, term: u64) -> Outcome {
         let is_new = self.allows(7);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // While new modules wait for their `configure`, the command is about `leader()` of the modules before them.
+        // If `configure` of new modules has not been applied yet, the command refers to `leader()` of the previous modules, so ignore it.
         if !is_new || script.version == script.applied {
             script.led_term = script.led_term.max(term);
         }
@@ -200,8 +200,8 @@ impl State {
     }
 }
 
-/// Modules that are in force already do not change a service's image: `disco service update` may have chosen a newer one since they were
-/// applied.
+/// Keeps a service's image when the modules in force declare the service again. `disco service update` may have chosen a newer image since
+/// the modules were applied.
 fn keep_image(spec: &mut ServiceSpec, running: &ServiceSpec) {
     if let (Some(new), Some(running)) = (&mut spec.container, &running.container)
         && new.image.name == running.image.name

@@ -22,7 +22,8 @@ pub struct SecretRecord {
 const SEAL_BYTES: usize = 64;
 
 impl State {
-    /// Sets a secret, and replaces the tasks of the services that use it. The same value gives the same bytes, and then nothing changes.
+    /// Sets a secret, and replaces the tasks of the services that use it. Setting the same value again changes nothing, because it encrypts
+    /// to the same bytes.
     pub(super) fn secret_set(&mut self, project: &Project, name: String, sealed: Vec<u8>) -> Outcome {
         let key = SecretName { project: project.clone(), name };
         if !is_secret_name(&key.name) && !key.is_backup_key() {
@@ -47,7 +48,7 @@ impl State {
             return Outcome::Done;
         }
         secrets.insert(key.clone(), record);
-        // If no task has got the old value yet, the plan goes on and starts the tasks with the new one.
+        // If no task of an update has the old value yet, nothing is replaced: the plan starts the tasks with the new value.
         let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
         let users = self.services.values().filter(|service| names(&service.name, service.spec(), &key) && has_begun(service));
         for service in users.map(|service| service.name.clone()).collect::<Vec<_>>() {
@@ -75,7 +76,7 @@ impl State {
         self.secrets.take_if(|secrets| secrets.is_empty());
     }
 
-    /// The services whose newest version or whose tasks name the secret. The names are those that the secret's own project uses.
+    /// The services whose newest version or whose tasks name the secret. Returns their names as the secret's project writes them.
     pub fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
         let runs = |service: &ServiceRecord| {
             let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));

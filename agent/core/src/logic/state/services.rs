@@ -125,7 +125,7 @@ impl State {
         next
     }
 
-    /// Keeps the newest spec, the specs of existing tasks, the one that was rolled out last, and the target of a rollback.
+    /// Keeps the newest spec, the specs of existing tasks, the spec that was rolled out last, and the target of a rollback.
     pub(super) fn drop_unused_specs(&mut self, name: &str) {
         let mut kept: BTreeSet<u64> = self.tasks_of(name).map(|t| t.version).collect();
         let Some(service) = self.services.get_mut(name) else { return };
@@ -340,8 +340,8 @@ pub(super) fn no_service(name: &str) -> Outcome {
     Outcome::refused("not_found", format!("no service `{}`", bounded(name, NAME_BYTES_MAX)))
 }
 
-/// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state if it
-/// has not.
+/// Checks a service before it enters the state. Usually the leader has already refused an invalid spec. This check protects the state in
+/// case the leader missed it.
 pub(super) fn check_service(project: &Project, name: &str, spec: &ServiceSpec) -> Result<(), String> {
     if !project.owns(name) || !service::is_name(&project.short_name(name)) {
         let name = bounded(name, NAME_BYTES_MAX);

@@ -10,29 +10,31 @@ impl State {
         self.backups_of(volume)?.sizes.get(volume).copied()
     }
 
-    /// `size_of` the volumes that exist, also of those that were given up or are arriving.
+    /// The size limits (`size_of`) of all volumes, including those that were given up or are still being filled.
     pub fn volume_sizes(&self) -> BTreeMap<String, u64> {
         let names = self.volumes().map(|(name, _)| name).chain(self.given_up_volumes().map(|volume| volume.name.as_str()));
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 
-    /// Replaces the tasks whose volumes have another size now. Finished jobs do not run again. `before`: an earlier `volume_sizes`.
+    /// Replaces the tasks whose volumes have changed their size. Finished jobs do not run again. `before`: an earlier `volume_sizes`.
     pub(super) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
         let (now, mut services) = (self.volume_sizes(), BTreeSet::new());
         for task in self.tasks.values_mut().filter(|task| task.wanted && task.seen.state != TaskState::Exited) {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name))) {
-                // All stop at once: the size changes only when no task has the volume, and updates may wait for each other.
+                // Stop all these tasks at once, because the size can change only while no task uses the volume, and the updates of their
+                // services may wait for each other.
                 task.wanted = false;
                 services.insert(task.service.clone());
             }
         }
         for name in &services {
-            // If the update waits or stops, the plan starts the last completed version. That must not be an older image.
+            // If the update waits or stops, the plan starts the last completed version. Record the current version as that one, so that the
+            // plan does not start an older image.
             if let Some(service) = self.services.get_mut(name).filter(|service| service.roll == Rollout::Done) {
                 service.last_completed = Some(service.version);
             }
-            // An update shows whether the new tasks start.
+            // Replace the tasks through an update, because an update reports whether the new tasks start.
             self.replace_tasks(name, "the size of its volume has changed");
         }
     }

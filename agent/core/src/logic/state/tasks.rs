@@ -34,8 +34,8 @@ impl State {
     }
 
     /// The image that a task's node must have before an update stops the task. `None`: the update need not wait for an image, for example
-    /// because the next task starts while this one still runs. That is certain only if the service needs no resource that can run out on a
-    /// node.
+    /// because the next task starts while this one still runs. Such an overlap is certain only if the service needs no resource that can
+    /// run out on a node.
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
         let image = |spec: &ServiceSpec| spec.container.as_ref().map(|container| container.image.clone());

@@ -11,7 +11,8 @@ pub struct SetBack {
 }
 
 impl SetBack {
-    /// A time stamp later than `to` was made while the time was wrong, so it moves back by the same amount. This makes no record older.
+    /// A time stamp later than `to` was made while the time was wrong, so it moves back by the same amount. So no record seems older than
+    /// it did before.
     pub fn correct(self, stamp_ms: &mut u64) {
         if *stamp_ms > self.to {
             *stamp_ms = stamp_ms.saturating_sub(self.from - self.to);

@@ -1,4 +1,5 @@
-//! Volumes: which node has which data. No node or machine with data ends before a person has given up the data.
+//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a person gives up the
+//! data.
 //!
 //! A volume is created when the first task that needs it is placed, and it stays on that node. The state itself refuses to remove a node
 //! that has volumes, or to end its machine. So no plan, script or older leader can lose data by mistake. A person gives up a volume with
@@ -17,25 +18,25 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Volumes {
-    /// By full name, or by path for folders of the node.
+    /// The volumes by their full names. A folder of the node is stored under its path.
     #[n(0)]
     pub by_name: BTreeMap<String, VolumeRecord>,
     /// The number of the newest volume; the first one is 1.
     #[n(1)]
     pub last: u64,
-    /// By their numbers.
+    /// The volumes that were given up or are still being filled, by their numbers.
     #[n(2)]
     #[cbor(default)]
     pub given_up: BTreeMap<u64, GivenUpVolume>,
-    /// The folders with copies, by their numbers. These come from the same sequence as those of volumes.
+    /// The folders with copies, by their numbers. Repositories and volumes share one sequence of numbers.
     #[n(3)]
     #[cbor(default)]
     pub repositories: BTreeMap<u64, Repository>,
-    /// The rules of the time zones of nodes with volumes, except for UTC.
+    /// The time zone rule of each node that has volumes. Nodes in UTC are left out.
     #[n(4)]
     #[cbor(default)]
     pub zones: BTreeMap<NodeId, String>,
-    /// One move at a time: a second one could delay the first while its services are stopped.
+    /// The move in progress. There is only one at a time, because a second move could delay the first while its services are stopped.
     #[n(5)]
     pub moving: Option<Box<Move>>,
 }
@@ -67,8 +68,8 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// Why this node and its machine must stay: it has volumes, data whose place a copy has taken, or the newest copy of a volume whose own
-    /// node is lost. `None`: it has none of these.
+    /// Why this node and its machine must stay: it has volumes, an old volume that was replaced by a copy, or the newest copy of a volume
+    /// whose own node is lost. `None`: it has none of these.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
         let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
@@ -87,7 +88,7 @@ impl State {
         self.machines().filter_map(|machine| self.keeps_data(machine.node?))
     }
 
-    /// `data (used by db)`.
+    /// Describes a volume for people, like `data (used by db)`.
     fn volume_text(&self, name: &str) -> String {
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if users.is_empty() { format!("{name} (not used)") } else { format!("{name} (used by {})", users.join(", ")) }
@@ -132,8 +133,8 @@ impl State {
         Ok(())
     }
 
-    /// A person gives up a volume. `used`: do this even if services use it, which are then restarted with an empty volume. See `given_up`
-    /// for what happens to the data.
+    /// A person gives up a volume. `used`: do this even if services use the volume; they then restart with an empty one. See `given_up` for
+    /// what happens to the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
         if self.volume(name).is_none() {
             return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));
@@ -150,7 +151,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Why a node that has a volume does not take its task, as the rest of a sentence.
+    /// Names a node and says why it takes no tasks, like `n2, which is lost`. Callers use the text to end a sentence.
     pub fn why_not_there(&self, node: NodeId) -> String {
         match self.nodes.get(&node) {
             None if self.origin.is_some() => "a node of the cluster before the restore".into(),

@@ -69,7 +69,7 @@ fn has(set: u64, number: i64) -> bool {
     set >> number & 1 == 1
 }
 
-/// Reads a field like `1,10-20/5`. `names`: words for the numbers from the smallest on.
+/// Reads a field like `1,10-20/5`. `names`: words that may replace the numbers, beginning with the word for `min`.
 fn set(what: &str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, String> {
     let wrong = |part: &str| format!("the {what} `{part}` is not from {min} to {max}, a range, or a list of them");
     let number = |word: &str| {

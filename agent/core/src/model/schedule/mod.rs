@@ -1,8 +1,8 @@
 //! When a service with a schedule runs: the times of a cron expression, in a time zone.
 //!
-//! The clock's changes in spring and autumn do not lose or repeat a run. If a time of day is left out, because the clock is set forward
-//! over it, the run begins at that moment. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*`
-//! means "each hour" and not a time of day, so it follows the real hours. Debian's cron does the same.
+//! The clock's changes in spring and autumn do not lose or repeat a run. If the clock is set forward past a scheduled time, the run begins
+//! when the clock changes. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*` means "each hour"
+//! and not a time of day, so it follows the real hours. Debian's cron does the same.
 
 mod cron;
 mod zone;
@@ -125,7 +125,8 @@ pub struct Runs {
     /// Oldest first.
     #[n(1)]
     pub newest: Vec<Run>,
-    /// The newest times that have had their run, oldest first. If the cluster's time is set back, they come again, but get no second run.
+    /// The most recent scheduled times for which a run began, oldest first. If the cluster's time is set back, these times come again, but
+    /// do not start a second run.
     #[n(2)]
     pub past: Vec<u64>,
 }
@@ -185,7 +186,7 @@ impl Runs {
         }
     }
 
-    /// Why the newest run that has ended failed, with its time, as text for people.
+    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for people.
     pub fn failure(&self) -> Option<String> {
         let (due_ms, end) = self.newest.iter().rev().find_map(|run| Some((run.due_ms, run.ended.as_ref()?)))?;
         end.failure.as_ref().map(|why| format!("the run of {} failed: {why}", utc(due_ms)))

@@ -48,7 +48,7 @@ impl Zone {
         if is_summer { summer.ahead } else { self.ahead }
     }
 
-    /// Whether the clocks showed the same time of day before, because they were set back since.
+    /// Whether this local time occurs for the second time, because the clocks were set back.
     pub fn came_before(&self, minute: i64) -> bool {
         let Some(summer) = &self.summer else { return false };
         let change = (summer.ahead - self.ahead).abs();

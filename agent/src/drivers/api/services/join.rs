@@ -76,8 +76,8 @@ impl Join for JoinService {
 }
 
 impl Api {
-    /// Whether this manager's own copy of the state accepts the joining node. This copy may be
-    /// old, because the leader checks the token again.
+    /// Whether this manager's own copy of the state accepts the joining node. An outdated copy does no harm, because the leader checks the
+    /// token again.
     async fn is_invited(&self, request: &v1::JoinRequest, session: &[u8]) -> bool {
         let Ok(Ask::Join { token, node }) = self.joining(request.clone(), session) else { return false };
         let answer = self.replica.ask(Principal::Joiner, Ask::Invited { token, node: node.id }).await;
@@ -126,8 +126,8 @@ impl Api {
         let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
         let proof = TokenProof { shown: ShownToken { key: TokenKey(key), launch, sent: false }, signature };
         let purpose = Purpose::Join { session: &session, request: &signed.request };
-        // The signature may be wrong only because the client signed it for an earlier connection, which broke. So answer `stale`, which
-        // lets the client try again.
+        // A wrong signature may just mean that the client signed the request for an earlier connection, which broke. So answer `stale`,
+        // which lets the client try again.
         let token = proof
             .check(&self.trust.authorities(), purpose)
             .ok_or_else(|| refuse("stale", "the request is not signed for this connection"))?;

@@ -2,7 +2,7 @@
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft messages, snapshots, membership changes
 //! and forwarded requests. The answer to each report contains the managers and their keys. A node without Raft data accepts only these
-//! managers. So no node can make it a Raft member before it gets the first answer. That takes about a second, because a node reports once a
+//! managers. So it cannot become a Raft member until its first report is answered. That takes about a second, because a node reports once a
 //! second.
 
 use crate::{
@@ -87,7 +87,7 @@ impl Peer for PeerService {
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
         let from = match self.0.authorizer.node(&request) {
             Ok(from) => from,
-            // If this node is no manager any more, its list of nodes is old. Then the leader must decide about the caller.
+            // If this node is no longer a manager, its list of nodes is old. Then the leader must decide about the caller.
             Err(refused) => {
                 let (leader, address) = self.0.authorizer.leader_for_unlisted(&request).ok_or(refused)?;
                 return Ok(ask_leader(leader, address));
@@ -117,7 +117,8 @@ impl Peer for PeerService {
 
     async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
-        // Otherwise a copy of a node's key would be enough to get the requests for that node, from any address.
+        // Allow callbacks only for a node that the leader cannot call. Otherwise an attacker with a copy of a node's key could receive that
+        // node's requests at any address.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
         if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
             return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));

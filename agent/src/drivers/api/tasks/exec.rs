@@ -45,7 +45,7 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
 /// Runs a program without input in a task of this node or another one. The program ends when the future is dropped.
 ///
 /// # Errors
-/// The program cannot run, or has failed. Then the message has the end of what it wrote to its standard error.
+/// The program cannot run, or has failed. If it has failed, the message includes the end of its standard error output.
 pub async fn to_its_end(api: &Arc<Api>, (node, address): &(NodeId, String), task: &str, command: &[String]) -> Result<(), Status> {
     const TOLD_BYTES_MAX: usize = 120;
     let start = v1::ExecStart { task: task.to_owned(), command: command.to_vec(), ..Default::default() };
@@ -80,7 +80,7 @@ pub struct Found {
     pub task: String,
     pub node: NodeId,
     pub address: String,
-    /// If the leader cannot connect to the node: why. Other nodes may still be able to connect.
+    /// The reason why the leader cannot connect to the node; `None` if it can. Other nodes may still be able to connect.
     pub unreachable: Option<String>,
 }
 

@@ -118,7 +118,8 @@ impl Reading {
     }
 }
 
-/// Lines of all nodes that have a task of the service, or requests of all nodes that take its visitors.
+/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, merges the visitors' requests instead,
+/// from all nodes that accept visitors.
 ///
 /// # Errors
 /// The service does not exist, or the cluster did not say which nodes run its tasks.
@@ -248,8 +249,8 @@ impl Sources {
         }
     }
 
-    /// Waits for a line of any source that has none. If lines of other sources wait, gives up after `SILENCE` and marks the
-    /// rest as silent.
+    /// Waits until one of the sources without a pending line gets one. If `others_wait` is set, gives up after `SILENCE` and marks those
+    /// sources as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -300,7 +301,7 @@ async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, 
     let why = match opened {
         Ok(mut lines) => loop {
             match lines.next().await {
-                // An older release does not know requests, and sends the tasks' output instead.
+                // An older release does not support `--requests`, and sends the tasks' output instead.
                 Some(Ok(line)) if wants_requests && line.request.is_none() => {
                     break refuse("unavailable", "the node has an older release, which remembers no requests");
                 }

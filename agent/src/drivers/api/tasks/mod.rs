@@ -1,4 +1,4 @@
-//! Requests about running tasks: their logs, programs beside them, connections to them, and what they use.
+//! Requests about running tasks: logs, `disco exec`, `disco forward` and resource usage.
 
 pub mod exec;
 pub mod logs;

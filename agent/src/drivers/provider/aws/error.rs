@@ -1,4 +1,4 @@
-//! Errors of AWS, sorted by whether repeating the call can help. Also creates the client.
+//! Errors of AWS, classified by whether repeating the call can help. Also creates the client.
 
 use super::{super::ProviderError, AwsConfig};
 use sigv4_ec2::{Client, Error, ErrorCode};
@@ -10,7 +10,7 @@ pub fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
     ProviderError::Cloud { what: what.into(), is_final: false, source: Box::new(source) }
 }
 
-/// Sorts the errors of a launch. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
+/// Classifies the error of a launch. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
 /// about a new launch, perhaps with other parameters. If EC2 did not answer, refused the caller, or has a temporary problem, the leader
 /// repeats the same launch.
 pub fn launch_error(source: Error) -> ProviderError {

@@ -109,7 +109,7 @@ impl AwsProvider {
         Filter::tag(tags::CLUSTER, self.cluster.to_string())
     }
 
-    /// The instance that an operation launched, if EC2 shows it. An instance that lives is preferred to one that has ended.
+    /// The instance that an operation launched, if EC2 shows it. Prefers a live instance to one that has ended.
     fn find(&self, operation: OperationId) -> Result<Option<Instance>, ProviderError> {
         let filters = [self.cluster_filter(), Filter::tag(tags::OPERATION, operation.to_string())];
         let found = self.client.describe_instances(&[], &filters).map_err(|e| aws_error("look for an instance", e))?;
@@ -172,7 +172,7 @@ impl AwsProvider {
             Err(source) => return Err(aws_error("look for an instance", source)),
         };
         let instance = found.into_iter().next().ok_or_else(|| ProviderError::Unknown { id: id.into() })?;
-        // A machine that is not of this cluster counts as unknown.
+        // A machine that does not belong to this cluster counts as unknown.
         match tags::cluster_of(&instance.tags) {
             Some(cluster) if cluster == self.cluster => Ok(instance),
             _ => Err(ProviderError::Unknown { id: id.into() }),

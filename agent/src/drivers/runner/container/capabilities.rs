@@ -62,7 +62,7 @@ const USUAL: [&str; 13] = [
     "SETFCAP",
 ];
 
-/// All capabilities, also those of newer kernels.
+/// All capabilities, including those of newer kernels.
 pub const ALL: u64 = u64::MAX;
 
 /// The capabilities of a container: one bit for each.

@@ -37,7 +37,7 @@ pub enum Errand {
         #[n(1)]
         process: Box<Process>,
     },
-    /// As `Enter`, for a runner that is not root. `first` has the number that the node sees.
+    /// As `Enter`, for a runner that is not root. `first` is the process id as the node sees it.
     #[n(2)]
     EnterAsUser {
         #[n(0)]
@@ -45,7 +45,7 @@ pub enum Errand {
         #[n(1)]
         process: Box<Process>,
     },
-    /// Stay beside the container and pass on its connections.
+    /// Keep running outside the container and forward its connections.
     #[n(3)]
     Relay(#[n(0)] RelayOrder),
     /// Find out whether containers can run with their files in this folder.
@@ -99,7 +99,7 @@ pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
 }
 
 /// Waits until the child has become the program. If that takes very long, for example because a large volume is filled, the container
-/// counts as started. The child then writes to the task's log what goes wrong.
+/// counts as started. The child then writes any later error to the task's log.
 ///
 /// # Errors
 /// The reason why the child has failed.

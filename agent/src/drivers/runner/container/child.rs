@@ -1,7 +1,7 @@
 //! `discod __container`: a child of the runner that becomes a program in a container.
 //!
 //! It begins in new namespaces and builds the container around itself, or it enters a container that exists. It has only one thread.
-//! For `Errand::Relay` and `Errand::Try`, it does another work and becomes no program.
+//! For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel::{self, Errand},
@@ -27,7 +27,8 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The namespaces of a container that a process can enter itself. Only its children can be in another PID namespace.
+/// The namespaces of a container that a process can enter itself. The PID namespace is missing, because entering it affects only the
+/// process's children.
 const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::MOUNT)
     .union(ThreadNameSpaceType::NETWORK)
@@ -43,7 +44,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
     };
     // Otherwise `ps` would show the number of a descriptor as the name.
     let _ = set_name(c"disco-container");
-    // Without an errand, the runner has died.
+    // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
     let done = match errand {
         Errand::Build(plan) => build(&plan, &control),
@@ -60,8 +61,8 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
     ExitCode::from(127)
 }
 
-/// Returns in a child of this process. This process, which the runner knows, then only waits for the child. Without the rights of root, a
-/// process must be in the container's user namespace before it may enter the others.
+/// Enters the container and forks. On success, only the child returns; the parent, which is the process that the runner knows, waits for
+/// it. Without the rights of root, a process must be in the container's user namespace before it may enter the other namespaces.
 fn enter_as_user(first: u32) -> Result<(), String> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
     // Inside the container, its first process has the number 1, but this process still uses the numbers of the node.
@@ -74,7 +75,7 @@ fn enter_as_user(first: u32) -> Result<(), String> {
 }
 
 fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
-    // Not earlier: the group that this process is in becomes the top group of the namespace.
+    // The cgroup namespace cannot be created earlier, because the current group of this process becomes the root of the namespace.
     syscall::new_cgroup_namespace().map_err(cannot("separate its control group from the node"))?;
     if let Network::Own { address, address_6 } = plan.root.network {
         veth::configure(address.into(), address_6.map(Into::into)).map_err(cannot("set up its network"))?;
@@ -85,14 +86,14 @@ fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
     root::build(&plan.root, &plan.process.cwd)?;
     let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
     syscall::replace_stdio(null.as_fd(), 0).map_err(cannot("replace its input"))?;
-    // The end of the connection instead of a byte means that the runner has died before the task had a record.
+    // Wait for the runner's byte. If the connection closes instead, the runner died before the task had a record.
     if (&*control).read_exact(&mut [0]).is_err() {
         exit(1);
     }
     Err(become_process(&plan.process))
 }
 
-/// `first`: the first process of the container, by the number that this process sees.
+/// `first`: the id of the container's first process, as this process sees it.
 fn enter(first: u32, namespaces: ThreadNameSpaceType) -> Result<(), String> {
     let pid = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
     let entered = pidfd_open(pid, PidfdFlags::empty()).and_then(|process| move_into_thread_name_spaces(process.as_fd(), namespaces));

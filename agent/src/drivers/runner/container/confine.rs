@@ -1,4 +1,4 @@
-//! Takes away from a process what a container must not have, and makes it the image's program.
+//! Drops the rights that a process in a container must not have, and then executes the image's program.
 
 use super::{
     plan::Process,
@@ -81,7 +81,7 @@ fn set_limits(process: &Process) -> Result<(), String> {
     let set = |resource, limit| setrlimit(resource, Rlimit { current: Some(limit), maximum: Some(limit) });
     let wrong = || cannot("set its limits");
     match set(Resource::Nofile, process.files_max) {
-        // Only CAP_SYS_RESOURCE can raise the limit, which root in a virtual machine or a container may lack.
+        // Raising the limit needs CAP_SYS_RESOURCE. Root may lack this capability in a virtual machine or a container.
         Err(Errno::PERM) => set(Resource::Nofile, syscall::limit(Resource::Nofile).maximum.unwrap_or(process.files_max)).map_err(wrong())?,
         done => done.map_err(wrong())?,
     }

@@ -18,7 +18,7 @@ use std::{
 };
 
 const USUAL: [&str; 6] = ["/dev/full", "/dev/null", "/dev/random", "/dev/tty", "/dev/urandom", "/dev/zero"];
-/// Even a privileged container gets new ones of these, and not those of the node.
+/// Even a privileged container gets its own version of these entries in /dev, not the node's.
 const OWN: [&str; 4] = ["ptmx", "pts", "shm", "mqueue"];
 const LINKS: [(&str, &str); 6] = [
     ("/dev/core", "/proc/kcore"),

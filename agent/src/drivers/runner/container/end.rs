@@ -13,8 +13,8 @@ pub fn table_of(task: &TaskFile) -> String {
     format!("disco-{}-{}", task.node, task.number().0)
 }
 
-/// Removes everything of a task that has no process. `folder`: the folder with its record. Does nothing if the task is no container, or
-/// was cleaned before.
+/// Cleans up after a task whose processes have all ended. `folder`: the folder with its record. Does nothing if the task is not a
+/// container, or was already cleaned up.
 pub fn clean(folder: &Path, task: &mut TaskFile) {
     // Forget the number of the interface: another container may get it next.
     if let Some(network) = task.network.take() {

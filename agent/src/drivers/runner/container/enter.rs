@@ -1,4 +1,4 @@
-//! Runs a further program in a container, for `disco exec`.
+//! Runs an additional program in a container, for `disco exec`.
 
 use super::{
     channel::{self, Errand},
@@ -31,7 +31,7 @@ use std::{
     thread,
 };
 
-/// Opens a terminal of the container: the end for the runner, and the one for the program. So programs find the terminal by its name.
+/// Opens a terminal inside the container, so that programs there can find it by its name. Returns the runner's end and the program's end.
 ///
 /// # Errors
 /// The container has ended, or has no terminals.

@@ -88,7 +88,7 @@ pub fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Mes
     changes
 }
 
-/// A rule before all others of a chain. `iptables` and `nft` show the comment.
+/// Inserts a rule at the start of a chain. `iptables` and `nft` show the comment.
 pub fn first_rule(family: u8, table: &str, chain: &str, rule: Rule, comment: &str) -> Message {
     let length = u8::try_from(comment.len() + 1).expect("comments are short");
     let comment = [&[0, length], comment.as_bytes(), &[0]].concat();

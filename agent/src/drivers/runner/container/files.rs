@@ -43,7 +43,7 @@ impl Texts {
         Texts { host_name: root.host_name.clone(), hosts, resolv }
     }
 
-    /// Writes the files and sets the host name. They replace the files of the image, which are often links to files that do not exist.
+    /// Writes the files and sets the host name. The new files replace those of the image, which are often broken links.
     pub fn write(&self) -> Result<(), String> {
         fs::create_dir_all("/etc").map_err(cannot("make /etc"))?;
         let name = format!("{}\n", self.host_name);
@@ -63,8 +63,8 @@ fn own_hosts(address: IpAddr, name: &str) -> String {
     format!("{local}{address}\t{name}\n")
 }
 
-/// The node's settings for names, without name servers that a container cannot reach: those at loopback addresses, and those with IPv6 if
-/// the container has none.
+/// Returns the node's DNS settings without the name servers that a container cannot reach. These are servers at loopback addresses, and
+/// IPv6 servers if the container has no IPv6 address.
 fn reachable(node: &str, upstream: &str, ipv6: bool) -> String {
     let server = |line: &str| line.strip_prefix("nameserver").map(|address| address.trim().to_owned());
     let is_reachable =

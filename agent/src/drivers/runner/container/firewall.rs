@@ -1,6 +1,6 @@
 //! Lets containers through the node's firewall.
 //!
-//! Docker, ufw and firewalld refuse packets that a machine passes on. A rule in a table of our own cannot change that: a packet has to pass
+//! Docker, ufw and firewalld refuse packets that a machine forwards. A rule in a table of our own cannot change that: a packet has to pass
 //! every table. So we add two rules to their chain, as Docker does, and remove them with the container.
 
 use super::{
@@ -9,7 +9,7 @@ use super::{
     netlink::attributes,
 };
 
-/// A chain that decides about packets that this machine passes on.
+/// A chain that filters the packets that this machine forwards.
 struct Chain {
     family: u8,
     table: String,
@@ -25,8 +25,8 @@ impl Chain {
     }
 }
 
-/// Lets the packets of a container's interface pass, by rules with this comment. Returns a hint for people if a firewall may refuse them
-/// nevertheless.
+/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for people if a
+/// firewall may still refuse the packets.
 pub fn let_through(interface: &str, comment: &str) -> Option<String> {
     let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(|chain| chain.refuses).partition(Chain::is_known);
     for chain in known {
@@ -53,7 +53,7 @@ pub fn let_through(interface: &str, comment: &str) -> Option<String> {
         .then(|| format!("this node's firewall refuses connections of containers: allow them with {} and {}", allow('i'), allow('o')))
 }
 
-/// Removes the rules with this comment, also from chains that let everything pass by now.
+/// Removes the rules with this comment, even from chains that no longer refuse packets.
 pub fn forget(comment: &str) {
     let comment = [comment.as_bytes(), &[0]].concat();
     for Chain { family, table, name: chain, .. } in all().iter().filter(|chain| chain.is_known()) {

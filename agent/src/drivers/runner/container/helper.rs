@@ -1,4 +1,4 @@
-//! Starts `discod __container`: this program again, as a process that builds a container or enters one.
+//! Starts `discod __container`, a new process of this program that builds a container or enters one.
 
 use crate::drivers::syscall::{self, Apart, Program, own_program};
 use rustix::fs::{MemfdFlags, SealFlags, fcntl_add_seals, memfd_create};

@@ -1,4 +1,4 @@
-//! Finds out whether the old form of iptables (`iptables-legacy`) refuses the packets that this machine passes on.
+//! Finds out whether the old form of iptables (`iptables-legacy`) refuses the packets that this machine forwards.
 //!
 //! Unlike nftables, it can only replace all its rules at once, so we do not change them. The formats are those of
 //! linux/netfilter_ipv4/ip_tables.h.
@@ -16,7 +16,7 @@ const HEADER_BYTES: usize = 40;
 const POLICY_OF_FORWARD: usize = 64;
 const SIZE: usize = 80;
 
-/// Whether the chain FORWARD refuses what its rules do not name, and no rule names our interfaces.
+/// Whether the chain FORWARD drops packets by default and has no exception for us: no rule of the table mentions our interfaces.
 pub fn refuses() -> bool {
     // Look first whether the table exists: the kernel would create it when it is asked for the rules.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();

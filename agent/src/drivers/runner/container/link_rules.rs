@@ -1,12 +1,12 @@
-//! Leads a container's links to the process `discod links`, by rules in the container's own network namespace.
+//! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace.
 //!
 //! The names of a container's links stand for loopback addresses (`link_address`). A connection to such an address goes to one socket, at
 //! which `discod links` accepts it. That process asks the kernel for the address and port that the program wanted. So a link works for any
 //! port, and does not disturb a program in the container that listens on the same port.
 //!
 //! If no task behind the link listens on a port, the kernel refuses the connection. Otherwise start scripts that wait for a port, like
-//! `until nc -z db 5432`, would continue too early. Until `discod links` has said for the first time which ports are open, and while that
-//! process does not run, the kernel gives no answer. The program then tries again after a second instead of giving up.
+//! `until nc -z db 5432`, would continue too early. The kernel does not answer at all while `discod links` is not running, or has not yet
+//! reported which ports are open. The program then tries again after a second instead of giving up.
 
 use super::{
     expressions::{self as nft, IPV4, Rule},
@@ -43,7 +43,8 @@ pub fn make() -> io::Result<()> {
     let mut changes = vec![nft::table(IPV4, TABLE), nft::set_of_ports(TABLE, OPEN)];
     changes.extend(nft::chain(IPV4, TABLE, "lead", "nat", nft::OUTPUT, -100, None, vec![lead]));
     changes.extend(nft::chain(IPV4, TABLE, "shut", "filter", nft::OUTPUT, 0, None, vec![shut]));
-    // If no process has the socket, the kernel answers with a reset. Only such a reset has the sequence number 0 (RFC 9293, 3.5.2).
+    // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. Only such a
+    // reset has the sequence number 0 (RFC 9293, 3.5.2).
     let missing = Rule::new(IPV4).transport_is(6).source().is(&SOCKET.ip().octets()).source_port().is(&SOCKET.port().to_be_bytes());
     let missing = missing.sequence_number().is(&[0; 4]).drop();
     changes.extend(nft::chain(IPV4, TABLE, "missing", "filter", nft::OUTPUT, 0, None, vec![missing]));
@@ -80,8 +81,8 @@ fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send)
     thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|_| Err(io::Error::other("cannot enter the container's network")))
 }
 
-/// The addresses and TCP ports on which programs listen in the network of this process (sock_diag(7)). The kernel finds them twenty times
-/// as fast as it writes /proc/PID/net/tcp.
+/// The addresses and TCP ports on which programs listen in the network of this process (sock_diag(7)). This is twenty times as fast as
+/// reading /proc/PID/net/tcp.
 ///
 /// # Errors
 /// The process has ended, or this process is not root.
@@ -113,7 +114,7 @@ fn address_of(socket: &[u8]) -> Option<SocketAddr> {
 
 fn listener() -> io::Result<OwnedFd> {
     let socket = net::socket_with(AddressFamily::INET, SocketType::STREAM, SocketFlags::CLOEXEC, None)?;
-    // A former process for links may still have its socket.
+    // An earlier `discod links` process may still have its socket open.
     sockopt::set_socket_reuseaddr(&socket, true)?;
     sockopt::set_socket_reuseport(&socket, true)?;
     net::bind(&socket, &SOCKET)?;

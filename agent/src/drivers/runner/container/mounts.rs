@@ -52,7 +52,7 @@ struct New {
     volume: Unfilled,
     /// A second mount of the volume, through which it is filled.
     seen: OwnedFd,
-    /// The folder whose content it gets. `None`: that of the image.
+    /// The folder from which the volume is filled. `None`: it is filled from the image.
     content: Option<OwnedFd>,
 }
 
@@ -101,7 +101,7 @@ pub fn open<'a>(mounts: &'a [Attached], places: &Places) -> Result<Vec<Open<'a>>
     Ok(opened)
 }
 
-/// Opens the file or folder in a layer that came from beside cluster.js.
+/// Opens the file or folder that a layer holds. The layer was packed from local files next to cluster.js.
 fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, String> {
     let path = format!("{}/{}/{layer}/{CONTENT}", places.runner, layers::FOLDER);
     let opened = rustix::fs::open(path, OFlags::PATH | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
@@ -136,7 +136,7 @@ fn of_node(path: &Path, own: &[String]) -> Result<Opened, String> {
     }
     let flags = OFlags::PATH | OFlags::CLOEXEC;
     let source = rustix::fs::open(path, flags, Mode::empty()).map_err(cannot(format!("open {shown} on this node")))?;
-    // The path of what is open now, without links. A path that is checked first could lead elsewhere when it is opened.
+    // Check the real path of the open descriptor. If we checked the path before opening it, its target could change in between.
     let real = fs::read_link(format!("/proc/self/fd/{}", source.as_raw_fd())).map_err(cannot(format!("find {shown}")))?;
     refuse_own(&real, own, path)?;
     let hidden = own.iter().filter_map(|own| Path::new(own).strip_prefix(&real).ok()).map(Path::to_owned).collect();
@@ -156,8 +156,8 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
     open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE).map_err(cannot("copy a mount of this node"))
 }
 
-/// Fills a new volume with the files from beside cluster.js, or with those that the image has at its path. Call it after `pivot_root`, and
-/// before any mount is attached.
+/// Fills a new volume with local files from next to cluster.js, or with the files that the image has at the volume's path. Call it after
+/// `pivot_root`, and before any mount is attached.
 pub fn fill(open: &mut Open<'_>) -> Result<(), String> {
     match &mut open.source {
         Opened::Tree { unfilled, .. } => {

@@ -37,7 +37,7 @@ impl Attributes {
         self.with(kind, &[value.as_bytes(), &[0]].concat())
     }
 
-    /// Numbers of nftables have the byte order of the network.
+    /// Adds a number in network byte order, as nftables expects.
     pub fn number(self, kind: u16, value: u32) -> Attributes {
         self.with(kind, &value.to_be_bytes())
     }
@@ -80,13 +80,13 @@ pub fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
     send(protocol, messages, messages.len())
 }
 
-/// Like [`ask`], for messages of which the kernel carries out all or none. The first message must begin the batch, and the last
+/// Like [`ask`], but the kernel carries out either all of the messages or none. The first message must begin the batch, and the last
 /// one must end it.
 ///
 /// # Errors
 /// As [`ask`].
 pub fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> {
-    // Only one answer: many answers could be more than the socket can hold.
+    // Ask for only one answer, because many answers could overflow the socket's buffer.
     send(Some(protocol), messages, messages.len() - 2)
 }
 

@@ -22,7 +22,7 @@ use std::{collections::BTreeMap, fmt, net::Ipv4Addr};
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// Docker's default size of /dev/shm.
 const SHM_BYTES: u64 = 64 << 20;
-/// Programs that close all descriptors one by one would be slow with a much larger number.
+/// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
 const FILES_MAX: u64 = 1 << 19;
 /// The longest name of a host that the kernel takes.
 const HOST_NAME_BYTES_MAX: usize = 64;
@@ -84,7 +84,7 @@ pub struct GivenFile {
     pub bytes: Vec<u8>,
 }
 
-/// Without the content, which may be a secret.
+/// Leaves out the content, which may be a secret.
 impl fmt::Debug for GivenFile {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "GivenFile({})", self.path)
@@ -110,7 +110,7 @@ pub struct Places {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Network {
-    /// That of the node.
+    /// The container shares the node's network.
     #[n(0)]
     Node,
     /// A network namespace with its own address.
@@ -121,7 +121,7 @@ pub enum Network {
         #[n(1)]
         address_6: Option<[u8; 16]>,
     },
-    /// A network namespace whose connections a process passes on (`relay`).
+    /// A network namespace whose connections are forwarded by the `relay` process.
     #[n(2)]
     Relayed,
 }
@@ -135,7 +135,7 @@ pub struct Attached {
     pub path: String,
     #[n(2)]
     pub read_only: bool,
-    /// The layer whose content a new volume gets. `None`: it gets that of the image's folder.
+    /// The layer from which a new volume is filled. `None`: the volume is filled from the image's folder.
     #[n(3)]
     pub filled_from: Option<String>,
 }
@@ -155,7 +155,7 @@ pub enum Source {
     /// The image's own folder, which stays writable while the rest of the image is read-only.
     #[n(2)]
     Image,
-    /// The file or folder in the layer of this name, which came from beside cluster.js.
+    /// The file or folder in the layer with this name. The layer was packed from local files next to cluster.js.
     #[n(3)]
     Layer(#[n(0)] String),
 }
@@ -192,7 +192,7 @@ pub struct Process {
     pub waits: bool,
 }
 
-/// Without the values of the variables and the arguments, which may be secrets.
+/// Leaves out the arguments and the values of the variables, because they may be secrets.
 impl fmt::Debug for Process {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let variables: Vec<&str> = self.environment.iter().filter_map(|variable| variable.split('=').next()).collect();
@@ -262,7 +262,7 @@ impl Plan {
         Ok(Plan { root, process })
     }
 
-    /// Changes the plan for a node without root, where a relay passes on the connections. The links are at addresses of the node then.
+    /// Changes the plan for a node without root, where a relay passes on the connections. The links then use addresses of the node.
     pub fn relay(&mut self, order: &TaskOrder) {
         self.root.network = Network::Relayed;
         // The lines of the links come first.
@@ -272,7 +272,7 @@ impl Plan {
         }
     }
 
-    /// Names the node's own address in `hosts`. Inside the container, it is `gateway`.
+    /// Replaces the placeholders for the node in `hosts` with `gateway`, the node's address as the container sees it.
     pub fn name_node(&mut self, gateway: &str) {
         for (address, _) in self.root.hosts.iter_mut().filter(|(address, _)| NODE.contains(&address.as_str())) {
             *address = gateway.to_owned();
@@ -281,7 +281,7 @@ impl Plan {
 }
 
 impl Process {
-    /// A further program in the same container. `terminal`: the value of its variable TERM.
+    /// Describes an additional program in the same container. `terminal`: the value of its variable TERM.
     pub fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
         let mut environment = self.environment;
         environment.push(mark.to_owned());
@@ -405,7 +405,7 @@ fn mounts(image: &ImageConfig, container: &ContainerSpec, numbers: &BTreeMap<&st
     Ok(attached)
 }
 
-/// `numbers`: those of the volumes.
+/// `numbers`: the number of each volume, by its full name.
 fn attached(mount: &Mount, numbers: &BTreeMap<&str, u64>) -> Result<Attached, String> {
     let volume = |full: &str| {
         let (project, name) = names_of(full, numbers.get(full).copied())?;

@@ -49,7 +49,7 @@ const HIDDEN: [&str; 12] = [
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-/// Afterwards `/` is the image, and of the node's files only the attached ones can be reached.
+/// Builds the file system. Afterwards `/` is the image, and the container can reach only those files of the node that are attached.
 pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     // Otherwise the mounts below would appear on the node too.
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
@@ -75,7 +75,7 @@ pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     new("/dev/shm", "tmpfs", PLAIN, &format!("mode=1777,size={}", root.shm_bytes))?;
     // Not every kernel has message queues.
     let _ = new("/dev/mqueue", "mqueue", PLAIN, "");
-    // Before the mounts, because they could cover the files of the image, and because the node's own /etc may be one of them.
+    // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the image's files, or be the node's own /etc.
     attached.iter_mut().try_for_each(mounts::fill)?;
     texts.write()?;
     // Outer folders come first: a folder in memory may be inside a volume, and a volume inside a folder in memory.
@@ -102,7 +102,7 @@ pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     if root.privileged { Ok(()) } else { protect() }
 }
 
-/// How many folders are around a path: the plan sorts its mounts by the same number.
+/// The number of components in a path. The plan sorts its mounts by the same number.
 fn depth(path: &str) -> usize {
     path.split('/').count()
 }
@@ -142,7 +142,8 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     })
 }
 
-/// Mounts a file system with files that the container must not use. So it must be exactly at this path.
+/// Mounts a file system exactly at this path, never through a link. It contains files that the container must not use, and these are
+/// protected by their paths.
 fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), String> {
     replace_link(path)?;
     new(path, kind, flags, options)
@@ -155,8 +156,8 @@ fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), String> {
     move_mount(tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))
 }
 
-/// Deletes a link or a file that the image has at this path. Through a link, the file system would get another path, at which its files are
-/// not hidden.
+/// Deletes a link or a file that the image has at this path. A mount that followed a link would end up at a different path, where its files
+/// are not hidden.
 fn replace_link(path: &str) -> Result<(), String> {
     match fs::symlink_metadata(path).is_ok_and(|about| !about.is_dir()) {
         true => fs::remove_file(path).map_err(cannot(format!("replace {path} of the image"))),

@@ -66,7 +66,7 @@ pub fn attempt(folder: &str) -> Result<(), String> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
     let tried = attempt_in(&place);
-    // Nothing of a container is in it, so this process may delete everything.
+    // The folder holds no files of a real container, so this process may delete everything.
     fs::remove_dir_all(&place).map_err(cannot(format!("delete {place}")))?;
     tried
 }
@@ -97,7 +97,7 @@ pub fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     // mount.
     let sys = new("sysfs", plain | read_only).or_else(|_| of_node("/sys"))?;
     let proc = match new("proc", plain) {
-        // The container shares the processes of the node if this process is not the first one.
+        // If this process does not have pid 1, the container shares the node's PID namespace.
         Err(_) if std::process::id() != 1 => of_node("/proc")?,
         made => made.map_err(|error| cannot("mount /proc")(io::Error::from(error)))?,
     };

@@ -7,8 +7,8 @@ use super::capabilities::bit;
 use crate::drivers::syscall::Instruction;
 use libc::*;
 
-/// Calls that Docker refuses, with their numbers for 32-bit programs (x86), and the capabilities: a container with one of them may use the
-/// call.
+/// The calls that Docker refuses. Each entry has the call's number, its number for 32-bit programs (x86), and a list of capabilities. A
+/// container with any of these capabilities may use the call.
 const REFUSED: [(c_long, u32, &str); 50] = [
     (SYS_acct, 51, "SYS_PACCT"),
     (SYS_add_key, 286, ""),
@@ -61,10 +61,10 @@ const REFUSED: [(c_long, u32, &str); 50] = [
     (SYS_get_mempolicy, 275, "SYS_NICE"),
     (SYS_pidfd_getfd, 438, "SYS_PTRACE"),
 ];
-/// Instead of a number: 32-bit programs do not have this call.
+/// A placeholder for the number of a call that 32-bit programs do not have.
 #[cfg(target_arch = "x86_64")]
 const NONE: u32 = u32::MAX;
-/// Calls that other machines do not have, or that libc cannot name there.
+/// Refused calls that other architectures do not have, or for which libc has no constant there.
 #[cfg(target_arch = "x86_64")]
 const REFUSED_HERE: [(c_long, u32, &str); 6] = [
     (SYS_ioperm, 101, "SYS_RAWIO"),
@@ -84,7 +84,8 @@ const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404,
 const MACHINE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
 const MACHINE: u32 = 0xC000_00B7;
-/// The other machine whose programs this one can run, and its number of clone(2). On arm64 there is none.
+/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64 there is
+/// none.
 #[cfg(target_arch = "x86_64")]
 const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
@@ -92,7 +93,7 @@ const MACHINE_32: u32 = 0;
 const CLONE_32: u32 = 120;
 /// The newest call that was compared with Docker's profile (mseal).
 const NEWEST: u32 = 462;
-/// The flags of clone(2) that make namespaces, all but the time namespace, which clone(2) does not make.
+/// The flags of clone(2) that create namespaces. The time namespace is missing, because clone(2) cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;
 
 /// The offsets in `struct seccomp_data`.
@@ -112,7 +113,7 @@ pub fn filter(capabilities: u64) -> Vec<Instruction> {
     let (other, length) =
         (judge(&calls_32, CLONE_32, has("SYS_ADMIN")), |part: &[Instruction]| u32::try_from(part.len()).expect("it is short"));
     program.push(jump(BPF_JA, length(&other) + 2, 0, 0));
-    // A program for a third kind of processor: its calls have other numbers.
+    // Refuse all calls of any third architecture, because its calls have different numbers.
     program.extend([jump(BPF_JEQ, MACHINE_32, 1, 0), refuse(ENOSYS)]);
     program.extend(other);
     program.extend(native);

@@ -39,7 +39,8 @@ fn parse(text: &str) -> Option<u32> {
 
 /// Whether a process handles this signal, or waits for signals.
 pub fn hears(pid: u32, signal: i32) -> bool {
-    // SIGKILL needs no handler. If the other processes got it first, the first one would go on without them for a moment.
+    // SIGKILL needs no handler. If the other processes were killed first, the container's first process would run without them for a
+    // moment.
     if signal == libc::SIGKILL {
         return true;
     }

@@ -36,7 +36,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A container has these namespaces always. The child makes that of the control groups.
+/// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
 const ALWAYS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
 
 /// A child that builds a container. Dropping this ends it.
@@ -53,8 +53,8 @@ impl Drop for Builder {
     }
 }
 
-/// A container that its child still builds. Everything else is done: it has a record and a network. If this value is dropped, the child
-/// ends.
+/// A container that the runner's child process is still building. Everything else is done: it has a record and a network. If this value is
+/// dropped, the child ends.
 pub struct Building {
     child: Builder,
     control: UnixStream,
@@ -182,7 +182,7 @@ pub fn start(
         |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
     let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
     if !volumes.is_empty() {
-        // Before the fork: the child does not see later mounts.
+        // Mount the device before the fork, because the child does not see later mounts.
         storage::device::provide(&runner_of(&folder).join(volumes::FOLDER), node.volumes_device.as_deref())?;
     }
 
@@ -276,7 +276,7 @@ fn clean(means: &Means, task: &mut TaskFile) {
     end::clean(&means.tasks.folder(task.number()), task);
 }
 
-/// The runner's folder. `task`: that of a task.
+/// Returns the runner's folder, given the folder of a task.
 fn runner_of(task: &Path) -> &Path {
     task.parent().unwrap_or(task)
 }
@@ -288,7 +288,7 @@ fn places(means: &Means, task: &Path, node: &NodeInfo) -> Places {
     Places { runner: text(runner), task: text(task), own: means.own.iter().map(|path| text(path)).collect(), volumes }
 }
 
-/// Different tasks and nodes begin to look for a free address at different places.
+/// Chooses where the search for a free address begins, so that different tasks and nodes begin at different places.
 fn spread(task: u64, node: NodeId) -> u16 {
     let mixed = (task ^ node.0.rotate_left(17)).wrapping_mul(0x9e37_79b9_7f4a_7c15);
     (mixed >> 48) as u16
@@ -304,7 +304,7 @@ fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
     }
 }
 
-/// None if a relay has the ports, or if the container uses the node's network.
+/// The ports to forward to the container. The list is empty if a relay holds the ports, or if the container uses the node's network.
 fn doors(task: &TaskFile) -> Vec<Door> {
     let host = task.network.as_ref().and_then(|network| network.address.parse().ok());
     host.map_or_else(Vec::new, |host| doors_of(&task.order.spec.ports, &task.ports, host))

@@ -1,10 +1,11 @@
 //! The nftables rules for one container: for its outgoing connections, and for connections to its ports.
 //!
-//! Each container has its own tables, named after the task. So several runners on one machine do not disturb each other, and a table goes
-//! with its container.
+//! Each container has its own tables, named after the task. So several runners on one machine do not disturb each other, and a table is
+//! removed with its container.
 //!
-//! A connection to a port of the node that belongs to the container gets the container's address (DNAT). The caller's address stays,
-//! unless it is a loopback address, which the container could not answer. Other machines and other containers reach no other port.
+//! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The caller's
+//! address stays, unless it is a loopback address, which the container could not answer. Other machines and other containers cannot reach
+//! any other port of the container.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -25,7 +26,7 @@ pub struct Door {
     pub inside: u16,
 }
 
-/// Marks the connections that come in through a container's ports, so that they can be ended with it.
+/// Marks the connections that come in through a container's ports, so that they can be ended with the container.
 fn mark_of(number: u16) -> u32 {
     0xd15c_0000 | u32::from(number)
 }

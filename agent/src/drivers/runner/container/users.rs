@@ -46,7 +46,7 @@ pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
     Ok(Who { uid, gid, groups: belongs, home })
 }
 
-/// A number always means the number, even if some entry has it as its name.
+/// Whether an entry matches `wanted`. A number is always compared with the entry's id, even if some entry has that number as its name.
 fn is_of(wanted: &str, name: &str, number: &str) -> bool {
     if wanted.parse::<u32>().is_ok() { wanted == number } else { wanted == name }
 }

@@ -20,7 +20,7 @@ use std::{
 
 /// The address of the node's end of each pair. A container knows no other neighbour.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
-/// The first halves of the containers' addresses. The first one that the node does not use itself is taken.
+/// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
 /// Where a cloud gives a machine its credentials. Containers must not reach it.
 pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
@@ -162,7 +162,7 @@ pub fn configure_alone(own: Ipv4Addr) -> io::Result<()> {
     ask(None, &[up, address(1, own.into()), address(1, GATEWAY.into()), everywhere, refuse(METADATA.into())])
 }
 
-/// The first half of the containers' addresses on this node.
+/// The /16 prefix of the containers' addresses on this node.
 fn range() -> [u8; 2] {
     let addresses = interface_addresses().unwrap_or_default();
     let is_used =
@@ -170,8 +170,9 @@ fn range() -> [u8; 2] {
     RANGES.into_iter().find(|range| !is_used(range)).unwrap_or(RANGES[0])
 }
 
-/// Chooses the hardware address of the node's end. Otherwise udev changes it a moment later (`MACAddressPolicy` in systemd.link(5)). If the
-/// container has sent a packet before, it continues to use the former address, and has no connection for up to a minute.
+/// Creates the pair, and sets the hardware address of the node's end explicitly. Otherwise udev changes the address a moment later
+/// (`MACAddressPolicy` in systemd.link(5)). A container that has sent a packet before that change continues to use the old address, and has
+/// no connection for up to a minute.
 fn make_pair(pid: u32, number: u16) -> io::Result<()> {
     let inside = Attributes::after(&interface(0, false)).text(NAME, "eth0").with(NAMESPACE_OF_PID, &pid.to_ne_bytes());
     let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
@@ -179,7 +180,7 @@ fn make_pair(pid: u32, number: u16) -> io::Result<()> {
     ask(None, &[Message::new(NEW_LINK, NEW, outside.nest(LINK_INFO, info))])
 }
 
-/// The hardware address of the node's end. The first byte says that no manufacturer has given it (2), and that it means one interface.
+/// The hardware address of the node's end. The first byte (2) marks it as a locally administered unicast address.
 fn hardware_address(number: u16) -> [u8; 6] {
     let [high, low] = number.to_be_bytes();
     [2, 0xd1, 0x5c, 0, high, low]
@@ -203,7 +204,8 @@ fn parts(address: IpAddr) -> (u8, Vec<u8>) {
     }
 }
 
-/// Gives an interface an address without neighbours. An IPv6 address can be used at once: no other interface can have it.
+/// Gives an interface a single address (/32 or /128). An IPv6 address skips duplicate detection and is usable at once, because no other
+/// interface can have it.
 fn address(index: u32, own: IpAddr) -> Message {
     const NO_CHECK: u8 = 2;
     let (family, bytes) = parts(own);

@@ -1,9 +1,11 @@
 //! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
 //!
-//! The path has the cluster's id, because a machine may keep its files when it gets into another cluster, where the numbers begin again.
+//! The path contains the cluster's id, because a machine may keep its files when it joins another cluster, which reuses the same volume
+//! numbers.
 //!
 //! A new volume gets the owner, the mode and the content of the folder that the image has at its place, unless cluster.js names other
-//! content for it. The copy has another name until it is complete. So a volume that has its name is in use, and is never filled again.
+//! content for it. The copy has a temporary name until it is complete. So a volume that has its final name is in use, and is never filled
+//! again.
 
 use super::trouble::cannot;
 use crate::{
@@ -133,7 +135,7 @@ impl Unfilled {
         let in_image = device(from).filter(|from| Some(*from) == image);
         if in_image.is_some() || content.is_some() {
             let to = attach_at(FILLED_AT, &volume).map_err(cannot(wrong()))?;
-            // After a power cut, a volume that has its name must have its content too.
+            // After a power cut, a volume that has its final name must have its content too.
             let filled = match (&content, in_image) {
                 (Some(content), _) => attach_at(CONTENT_AT, content).and_then(|content| {
                     copy_folder(content, to, fs::metadata(content)?.dev())?;
@@ -148,7 +150,7 @@ impl Unfilled {
             filled.and_then(|()| sync_files(to)).and_then(|()| detach(to)).map_err(cannot(wrong()))?;
         }
         let named = rustix::fs::renameat(&self.around, unfinished(&self.name), &self.around, &*self.name);
-        // Otherwise a power cut could take the name away, and with it the data.
+        // Sync the parent folder. Otherwise a power cut could undo the rename, and the volume's data would be lost.
         named.and_then(|()| rustix::fs::fsync(&self.around)).map_err(cannot(wrong()))
     }
 }
@@ -201,7 +203,8 @@ fn copy_folder(from: &Path, to: &Path, device: u64) -> io::Result<()> {
     copy_attributes(from, to, &fs::metadata(from)?)
 }
 
-/// Waits until the copied files are on the disk. Not with syncfs(2), which also waits for everything that other programs write.
+/// Waits until the copied files are on the disk. Does not use syncfs(2), because that call also waits for everything that other programs
+/// write.
 fn sync_files(folder: &Path) -> io::Result<()> {
     for entry in fs::read_dir(folder)? {
         let entry = entry?;

@@ -1,5 +1,5 @@
-//! The device that a node gives for all its volumes (`volumes_device`). The runner mounts it at the folder of the volumes when it first needs
-//! them.
+//! The block device that holds all volumes of a node (`volumes_device`). The runner mounts it at the volumes' folder when a volume is first
+//! needed.
 //!
 //! A note beside that folder has the UUID of the device's file system. While the note exists, no volume is used unless this file system is
 //! mounted. So a missing or exchanged disk never looks like empty volumes.
@@ -27,7 +27,8 @@ const NOTE: &str = "device";
 const LABEL: &str = "disco-volumes";
 /// Partition tables, file systems, RAID and LVM have their marks within this distance from the beginning or the end of a device.
 const EDGE_BYTES: u64 = 8 << 20;
-/// Some data has no mark, like that of plain dm-crypt. Reading a whole disk would take hours, so this many pieces stand for the rest.
+/// Some data has no mark, like that of plain dm-crypt. Reading a whole disk would take hours, so we read only this many samples from the
+/// rest of the device.
 const SAMPLES: u64 = 256;
 const PIECE_BYTES: u64 = 64 << 10;
 
@@ -48,7 +49,7 @@ pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
     mount_at(folder, Path::new(device), &note).map_err(|error| format!("cannot use `volumes_device` {device}: {error}"))
 }
 
-/// Deletes the volumes on the device and unmounts it, if it is mounted. For the removal of a node whose tasks have ended.
+/// Deletes the volumes on the device and unmounts it, if it is mounted. Call this when a node is removed, after its tasks have ended.
 ///
 /// # Errors
 /// As unlink(2) and umount(2).
@@ -97,14 +98,15 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     if is_mounted {
         return Ok(());
     }
-    // The device is not in /etc/fstab, so the start of the machine has not checked it. Containers of an earlier runner may still use it.
+    // The device is not in /etc/fstab, so it was not checked at boot. Check it now, unless it is in use, for example by containers of an
+    // earlier runner.
     if open_unused(device).is_ok() {
         tool::check(&File::open(device)?, "-p")?;
     }
     Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?)
 }
 
-/// Whether the folder of a cluster's project has anything but hidden files.
+/// Whether any volume exists: a project's folder in any cluster contains an entry that is not hidden.
 fn has_volumes(folder: &Path) -> io::Result<bool> {
     for cluster in fs::read_dir(folder)? {
         for project in fs::read_dir(cluster?.path())? {
@@ -118,7 +120,8 @@ fn has_volumes(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The UUID of the device's file system, if that is ext4 with [`LABEL`]. The offsets are from the kernel's ext4 documentation, "Super Block".
+/// The UUID of the device's file system, if that is ext4 with [`LABEL`]. The offsets are from "Super Block" in the kernel's ext4
+/// documentation.
 fn uuid_of(device: &File) -> io::Result<Option<String>> {
     let mut block = [0; 1024];
     device.read_exact_at(&mut block, 1024)?;
@@ -139,7 +142,7 @@ fn format(device: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
     }
     let file = File::open(device)?;
-    // The device has only zeros, and other tasks wait for this.
+    // Skip discarding blocks and clearing the journal: the device holds only zeros, and other tasks are waiting.
     tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
     uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` has made no file system"))
 }

@@ -1,7 +1,7 @@
 //! How a node stores a volume: as a folder, or, if it has a `size`, as a file with a file system in it.
 //!
-//! Both have the same path. So one rename changes the one into the other, and code that expects a folder cannot take a volume with a size for
-//! an empty one.
+//! Both have the same path. So a single rename switches between the two forms, and code that expects a folder cannot mistake a sized volume
+//! for an empty volume.
 
 pub mod device;
 mod look;

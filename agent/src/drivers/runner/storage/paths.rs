@@ -7,11 +7,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Extension of the file that the process which copies a volume locks.
+/// Extension of the lock file that a process holds while it copies the volume.
 pub const COPY_LOCK: &str = "lock";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
-/// Extension of the volume's next form while it is written, and of its former one until that is deleted.
+/// Extension of the volume's second copy: the new form while it is being written, and then the old form until it is deleted.
 pub(super) const SPARE: &str = "spare";
 /// Extension of a note: the file may be larger than the file system in it.
 pub(super) const GROWS: &str = "grows";

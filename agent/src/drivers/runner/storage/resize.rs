@@ -1,7 +1,8 @@
 //! Gives a volume the size that cluster.js declares, before a task starts.
 //!
-//! A volume that grows is enlarged in place. For any other change, the files are copied beside the volume, and one rename exchanges the
-//! two. So an interruption or a failure leaves the volume as it was. After an interrupted growth, the next start repairs and finishes it.
+//! A volume that grows is enlarged in place. For any other change, the files are copied to a new volume next to the old one, and one rename
+//! swaps the two volumes. So an interruption or a failure leaves the volume as it was. If growing is interrupted, the next start repairs
+//! the file system and finishes the job.
 
 use super::{
     look::count,
@@ -25,14 +26,15 @@ use std::{
 /// How long to wait for other users of the volume to end.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
-/// A volume that grows by a larger factor in one step is written anew: its journal would be too small, and resize2fs might have to move data.
+/// The largest factor by which a volume may grow in place in one step. Beyond it, the files are copied to a new volume, because the old
+/// journal would be too small and resize2fs might have to move data.
 const GROWTH_MAX: u64 = 16;
 
 enum Attempt {
     Done,
-    /// Another task's start works on the volume. That may take long, but it ends.
+    /// Another task is starting and is checking or resizing the volume. This may take a long time, but it always finishes.
     Locked,
-    /// Names the user.
+    /// The volume is in use. The text says what uses it.
     InUse(String),
 }
 
@@ -40,7 +42,7 @@ enum Attempt {
 /// bytes; `None`: no limit.
 ///
 /// # Errors
-/// The volume has not got the size. The text is for people.
+/// The volume could not be given this size. The text is for people.
 pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u64>) -> io::Result<()> {
     let mut since = Instant::now();
     loop {
@@ -55,13 +57,14 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
     }
 }
 
-/// Whether a task waits for the end of the copy that holds this lock. See [`COPY_LOCK`].
+/// Whether a task is waiting for the copy process that holds this lock to finish. See [`COPY_LOCK`].
 pub fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 
 fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Result<Attempt> {
-    // A change makes the lock before it reads the records. So it will see this task.
+    // A resize creates the lock file before it reads the task records. So if there is no lock file yet, any later resize will see this
+    // task's record.
     if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
         return Ok(Attempt::Done);
     }
@@ -78,7 +81,7 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     };
     let grows = beside(path, GROWS).exists();
     if present == size && !grows {
-        // As at the start of a machine: this is quick, unless the kernel has noted an error.
+        // Check the file system, as a machine does at boot. This is quick, unless the kernel has recorded an error.
         if let Some(file) = size.map(|_| sized::try_lock(path)).transpose()?.flatten() {
             check(&file, path, "-p")?;
         }
@@ -93,7 +96,8 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     }
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
     if !is_free {
-        // A copy may take hours, and the service is down. The copy gives way, and begins again later.
+        // A copy may take hours, and the service is down. So ask the copy to stop, by making its lock file non-empty. It starts again
+        // later.
         copy_lock.set_len(1)?;
         return Ok(Attempt::InUse("a copy".into()));
     }
@@ -118,7 +122,7 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     Ok(Attempt::Done)
 }
 
-/// Opens a lock's file. The flag says whether this process has the lock now.
+/// Opens a lock file and tries to lock it. The returned flag says whether this process got the lock.
 fn try_lock(path: &Path) -> io::Result<(File, bool)> {
     let file = File::options().create(true).truncate(false).write(true).open(path)?;
     match file.try_lock() {
@@ -140,7 +144,8 @@ fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
     sync_folder_of(path)?;
     file.set_len(bytes)?;
     tool::run(tool::command(&format!("resize2fs {INPUT}")), file, 0)?;
-    // resize2fs shortens the file if a small rest is of no use to ext4. But the file's length must show the volume's size.
+    // resize2fs truncates the file if ext4 cannot use a small remainder at its end. Restore the length, because it records the volume's
+    // size.
     file.set_len(bytes)?;
     file.sync_all()?;
     fs::remove_file(beside(path, GROWS))

@@ -1,11 +1,11 @@
 //! A volume with a size: a sparse file with ext4 in it, on a loop device.
 //!
-//! The node never has it mounted. Each process that needs the data mounts it for itself, and the kernel lets all of them share one file
-//! system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves nothing, a restart has nothing
-//! to mount again, and it does not matter which mounts a systemd unit sees.
+//! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
+//! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
+//! a restart has nothing to mount again, and it does not matter which mounts a systemd unit sees.
 //!
-//! Two loop devices on one file would destroy the data. So a loop device gets a file that is locked with flock(2), and the kernel keeps that
-//! lock as long as the device has the file. Programs that work on the file itself hold the same lock.
+//! Two loop devices on one file would destroy the data. So the file is locked with flock(2) before it is attached to a loop device, and the
+//! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
 
 use super::{
     paths::{GROWS, MOUNT, SPARE, beside, remove},
@@ -34,10 +34,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The folder with the data in the file system. Not its top: that has `lost+found`, and PostgreSQL refuses a folder that is not empty.
+/// The folder in the file system that holds the data. The root folder is not used, because it contains `lost+found`, and PostgreSQL refuses
+/// a folder that is not empty.
 pub const DATA: &str = "data";
 const BLOCK_BYTES: u32 = 4096;
-/// How long to wait for a loop device that is just ending, or for a program that works on the file.
+/// How long to wait for a loop device that is being detached, or for a program that works on the file.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -60,7 +61,7 @@ pub(super) fn need_root() -> io::Result<()> {
     Err(io::Error::other("`size` needs root, and this node runs without it: leave out `size`, or make the cluster with `sudo`"))
 }
 
-/// Makes a volume without data. Nothing may be at `path`.
+/// Makes a volume without data. `path` must not exist yet.
 pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     let spare = beside(path, SPARE);
     format(&spare, bytes)?;
@@ -74,12 +75,13 @@ pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     remove(path)?;
     let file = File::options().read(true).write(true).create_new(true).mode(0o600).open(path)?;
     file.set_len(bytes)?;
-    // Small file systems would get other values, which stay when they grow. No space is reserved for root.
+    // Set block size, inode ratio and inode size explicitly: mkfs has different defaults for a small file system, and these values cannot
+    // change when it grows. No space is reserved for root.
     tool::run(tool::command(&format!("mkfs.ext4 -q -F -m 0 -b {BLOCK_BYTES} -i 8192 -I 256 {INPUT}")), &file, 0)?;
     file.sync_all()
 }
 
-/// Opens and locks the file. `None`: a loop device or a program has it.
+/// Opens and locks the file. `None`: a loop device or a program is using the file.
 pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().read(true).write(true).open(path)?;
     match file.try_lock() {
@@ -90,7 +92,7 @@ pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Opens the loop device that has this file. As long as it is open, it keeps the file.
+/// Opens the loop device to which this file is attached. The file stays attached as long as the device is open.
 fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     let is_loop =
         |entry: &fs::DirEntry| entry.file_name().to_str().and_then(|name| name.strip_prefix("loop")?.parse::<u32>().ok()).is_some();
@@ -98,7 +100,7 @@ fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     Ok(devices.find(|device| syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))))
 }
 
-/// Opens the file's loop device, which is new if the file has none.
+/// Opens the file's loop device. If the file has none, attaches it to a free one.
 fn device_for(path: &Path) -> io::Result<File> {
     let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
     let began = Instant::now();
@@ -107,7 +109,7 @@ fn device_for(path: &Path) -> io::Result<File> {
             let number = File::open("/dev/loop-control").and_then(|control| syscall::free_loop_device(&control)).map_err(no_device)?;
             let device = File::options().read(true).write(true).open(format!("/dev/loop{number}"));
             match device.and_then(|device| syscall::bind_loop_device(&device, &file, BLOCK_BYTES).map(|()| device)) {
-                // Another process was faster, and may be done with the device already.
+                // Another process took the device first, and may already have released it. Try again.
                 Err(error) if [Some(libc::EBUSY), Some(libc::ENXIO)].contains(&error.raw_os_error()) => {}
                 bound => return bound.map_err(no_device),
             }
@@ -135,19 +137,20 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
     let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", &name)?;
-    // The space of deleted files becomes free on the node.
+    // With `discard`, deleting files in the volume frees space on the node's disk.
     fsconfig_set_flag(&context, "discard")?;
     fsconfig_set_string(&context, "errors", "remount-ro")?;
     fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
     let mounted = Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?);
-    // A damaged volume must not pass for one that was never filled: a task would begin without data, and a new size would delete the file.
+    // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
+    // the volume's file.
     if !mounted.data().try_exists()? && fs::read_dir(mounted.data().with_file_name("lost+found"))?.next().is_some() {
         return Err(io::Error::other(format!("a repair has moved the files of {} to lost+found: move them to `{DATA}`", path.display())));
     }
     Ok(mounted)
 }
 
-/// Mounts the volume at a folder, and returns that. It contains [`DATA`]. The mounts of this process must be separate from the node's.
+/// Mounts the volume and returns the mount point, which contains [`DATA`]. The mounts of this process must be separate from the node's.
 ///
 /// # Errors
 /// As [`mount`].
@@ -158,8 +161,9 @@ pub fn attach(path: &Path) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// For a short-lived process with one thread and no need of the network: returns where it finds or must make the volume's folder.
-/// `size`: that of a volume which does not exist yet.
+/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this mounts it in new
+/// namespaces, so call this only in a short-lived, single-threaded process that needs no network. `size`: the size to give the volume if it
+/// does not exist yet.
 ///
 /// # Errors
 /// As [`mount`].
@@ -176,7 +180,7 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     Ok(attach(path)?.join(DATA))
 }
 
-/// Adds the volume's size to the text of an error that says that there is no room.
+/// If the error text says that no space is left, adds the volume's size to it.
 pub fn with_size(why: String, size: Option<u64>) -> String {
     match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
         Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),

@@ -20,7 +20,8 @@ pub fn command(line: &str) -> Command {
     command
 }
 
-/// Runs a program to its end. It gets `input` as its standard input, and so keeps a lock on that file even if this process dies.
+/// Runs a program and waits for it to exit. The program gets `input` as its standard input, and so keeps a lock on that file even if this
+/// process dies.
 ///
 /// # Errors
 /// The program is missing, or its exit code is above `fine`. The text is for people.
@@ -45,7 +46,7 @@ pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
 /// Checks and repairs the ext4 file system in a file or on a device.
 ///
 /// # Errors
-/// As [`run`], or errors are left.
+/// As [`run`], or e2fsck could not repair all errors.
 pub fn check(input: &File, flags: &str) -> io::Result<()> {
     // e2fsck(8): with an exit code of up to 3, it has corrected all errors.
     run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)

@@ -274,7 +274,7 @@ fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> 
 }
 
 /// `check_service(name, JSON of the spec)`: throws if the spec is wrong. It checks the spec during the script's call, so that the
-/// exception's stack names the script's line. Returns the same text for two specs that mean the same.
+/// exception's stack names the script's line. Returns a normalized text, which is identical for equivalent specs.
 fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
     let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
@@ -303,7 +303,7 @@ fn display(_: &JsValue, args: &[JsValue], _: &mut Context) -> JsResult<JsValue> 
     Ok(JsString::from(args.get_or_undefined(0).display().to_string().as_str()).into())
 }
 
-/// `duration_ms(text)`: `undefined` if the text is no duration.
+/// `duration_ms(text)`: `undefined` if the text is not a duration.
 fn duration(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     Ok(duration_ms(&string(args, 0, context)?).map_or_else(JsValue::undefined, JsValue::from))
 }

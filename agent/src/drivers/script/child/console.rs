@@ -82,7 +82,7 @@ impl Console {
     }
 }
 
-/// Keeps at most `bytes_max` bytes of a longer text, and appends `…`.
+/// If the text is longer than `bytes_max` bytes, cuts it to at most that length and appends `…`.
 pub fn truncate(text: &mut String, bytes_max: usize) {
     if text.len() > bytes_max {
         let mut end = bytes_max;

@@ -93,7 +93,8 @@ impl Engine {
         Ok(Engine { context, bridge, loader, prelude, exports: None, cluster: None })
     }
 
-    /// Starts to evaluate a module. `progress` follows the returned promise; afterwards `hooks` names the exported functions.
+    /// Starts to evaluate a module. Pass the returned promise to `progress` until it settles; afterwards `hooks` names the exported
+    /// functions.
     ///
     /// # Errors
     /// The file cannot be read or parsed, or a timer's function has thrown an exception.
@@ -109,7 +110,7 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Refuses a cluster.js that was applied to another project than its own. Otherwise cluster.js would replace that
+    /// Fails if cluster.js was applied to a project other than the one that it names. Without this check, it would replace the other
     /// project's services with its own.
     ///
     /// # Errors
@@ -138,7 +139,7 @@ impl Engine {
         keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).filter(|key| is_function(key)).map(ToString::to_string).collect()
     }
 
-    /// Calls `target`. `progress` follows the returned promise, and `result` converts its value.
+    /// Calls `target`. Pass the returned promise to `progress` until it settles, and then its value to `result`.
     ///
     /// # Errors
     /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
@@ -232,8 +233,8 @@ impl Engine {
         JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
     }
 
-    /// Runs everything that can run now, then reports the state of `own`. Also reports `Failed` if another promise was rejected and nothing
-    /// handles this.
+    /// Runs everything that can run now, then reports the state of `own`. Also reports `Failed` if another promise was rejected and has no
+    /// handler.
     pub fn progress(&mut self, own: &JsPromise) -> Progress {
         if let Err(trouble) = self.run_jobs() {
             return Progress::Failed(trouble);

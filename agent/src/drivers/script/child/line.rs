@@ -19,7 +19,7 @@ pub enum Event {
 /// Stack size of all threads except the main one: enough for TLS, small compared with the memory limit.
 pub const THREAD_STACK_BYTES: usize = 512 * 1024;
 
-/// The socket to the host, and whether the host takes the script for running.
+/// The socket to the host, and whether the host currently believes that the script is running.
 pub struct Line {
     socket: UnixStream,
     busy: Cell<bool>,
@@ -30,7 +30,7 @@ impl Line {
         Line { socket, busy: Cell::new(true) }
     }
 
-    /// Sends a frame that always fits. If the host is gone, ends this process, because nothing is left to do.
+    /// Sends a frame that is known to be within the size limit. If the host is gone, ends this process, because nothing is left to do.
     pub fn send(&self, frame: &ToHost) {
         if self.try_send(frame).is_err() {
             end_all();

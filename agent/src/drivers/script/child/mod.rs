@@ -1,8 +1,8 @@
 //! The executor process: it runs a script for its host, answers the host's requests, and exits when it is idle.
 //!
-//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. So it notices when the
-//! host has ended, and ends the process, even while the script is in an endless loop. The process limits its address space and lowers its
-//! priority before it runs the first line of a script.
+//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. That thread notices
+//! when the host has ended, and ends the process, even while the script is in an endless loop. The process limits its address space and
+//! lowers its priority before it runs the first line of a script.
 
 mod bindings;
 mod console;
@@ -56,9 +56,11 @@ pub fn child_main() -> ! {
         eprintln!("error: `__script` is not for people: disco and discod start their script executor with it");
         process::exit(2);
     };
-    // Use only one malloc arena: one for the second thread would reserve 64 MiB of the address space that we are about to limit.
+    // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the address space that we are about to
+    // limit.
     syscall::tune_memory();
-    // Split the memory mapping of the binary, so that each page fault maps less of it. Without this, scripts only need more memory.
+    // Split the memory mapping of the binary, so that each page fault maps less of it. This only saves memory: scripts also work without
+    // it.
     syscall::give_back_memory();
     panic::set_hook(Box::new(|info| {
         // The host reads this text after this process has died.

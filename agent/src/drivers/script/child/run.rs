@@ -1,7 +1,7 @@
 //! `run`: runs a native program without a shell, with limits for time and output.
 //!
-//! The program gets the full address space, which the script does not have: we lift the limit of our own process while the
-//! program starts. The script allocates no memory meanwhile, because its own thread starts the program.
+//! The program must not inherit the script's limit on address space, so we lift the limit of our own process while the program starts. The
+//! script allocates no memory meanwhile, because its own thread starts the program.
 //!
 //! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the executor's
 //! session, and the host kills the whole session when it ends the executor. So the script's programs end with the executor.
@@ -31,8 +31,8 @@ use crate::{
 
 /// poll(2) reports a pipe as writable when this many bytes fit without blocking (POSIX PIPE_BUF).
 const PIPE_BUF: usize = 4096;
-/// How long to read on after a program has ended. After that, only a process that has left the program's group can still have the output
-/// open.
+/// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
+/// the output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(100);
 
 #[derive(Deserialize)]

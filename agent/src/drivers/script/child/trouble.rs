@@ -59,8 +59,8 @@ pub fn describe(error: JsError, context: &mut Context) -> Trouble {
     trouble
 }
 
-/// For an undefined name, Boa reports a place that is too early: that of the code that ran before in the same function. Undefined names are
-/// the most common mistake, so we search the source from that place on for the first occurrence of the name.
+/// For an undefined name, Boa reports a position that is too early: it points to the code that ran just before, in the same function.
+/// Undefined names are the most common mistake, so we search the source from that place on for the first occurrence of the name.
 fn place_unknown_name(trouble: &mut Trouble, context: &Context) {
     let word = trouble.message.strip_prefix("ReferenceError: ").and_then(|m| m.strip_suffix(" is not defined"));
     let first = trouble.stack.lines().next().unwrap_or_default();

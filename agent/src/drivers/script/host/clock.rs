@@ -5,12 +5,12 @@
 //! script that runs and never reports a pause is in an endless loop.
 //!
 //! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting must not count as an endless loop, so we
-//! measure the CPU time of the script's process. For this limit, wall time matters only if the script gets almost no CPU time.
+//! measure the CPU time of the script's process. When detecting endless loops, wall time matters only if the script gets almost no CPU
+//! time.
 
 use std::time::{Duration, Instant};
 
-/// The host stops a script that runs without a pause when the wall time reaches this many times its limit, however little CPU time the
-/// script got.
+/// If a script runs without a pause for this many times `Bounds::busy` in wall time, the host stops it, however little CPU time it got.
 const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
@@ -102,14 +102,15 @@ impl Clock {
         if asked && !self.bounds.asking_counts { self.whole.stop(now) } else { self.whole.start(now) }
     }
 
-    /// Whether a limit is really exceeded. At the deadline it may not be: the script may have got less CPU time than has passed.
+    /// Whether a limit is really exceeded. Reaching the deadline does not prove this, because the script may have used less CPU time than
+    /// the wall time that has passed.
     pub fn is_over(&mut self, look: Look) -> bool {
         self.last = look;
         self.poll_deadline().is_some_and(|(at, _)| at <= look.now)
     }
 
-    /// The earliest time at which the script can exceed a limit, and the limit. This assumes that the script has a processor to itself from
-    /// now on.
+    /// The earliest time at which the script can exceed a limit, and which limit that is. This assumes that the script has a processor to
+    /// itself from now on.
     pub fn poll_deadline(&self) -> Option<(Instant, Verdict)> {
         let Look { now, cpu } = self.last;
         let running = self.turn.map(|turn| {

@@ -1,4 +1,5 @@
-//! Reads what `configure()` declared. The host checks all of it again: the executor is our code, but a script ran in it.
+//! Reads what `configure()` declared. The host checks all of it again, because a user's script ran in the executor and may have tampered
+//! with the result.
 
 use serde_json::Value;
 

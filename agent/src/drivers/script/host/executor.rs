@@ -150,11 +150,11 @@ impl Executor {
         loop {
             let timeout = timeout(clock.poll_deadline());
             let frame = async { Step::Frame(self.next_frame().await) };
-            // Read frames first. If the executor has already sent a frame at the deadline, it does not hang.
+            // Read frames first. If a frame is already waiting at the deadline, the executor must not be treated as hung.
             let step = frame.or(answered(&mut operations)).or(timeout).await;
             let look = self.look();
             match step {
-                // The script may have got less CPU time than has passed, so check again with the new measurement.
+                // The script may have used less CPU time than the wall time that has passed, so check again with the new measurement.
                 Step::Late(verdict) if clock.is_over(look) => return Err(Ended::Bound(verdict)),
                 Step::Late(_) => {}
                 Step::Frame(Err(e)) => return Err(e.into()),
@@ -219,14 +219,14 @@ impl Executor {
         }
     }
 
-    /// Kills the whole session. Returns the executor's exit status and the beginning of its output on stderr.
+    /// Kills the whole session. Returns the executor's exit status and the end of its output on stderr.
     pub fn reap(mut self) -> (ExitStatus, String) {
         let status = self.end();
         let mut words = Vec::new();
         if let Some(mut stderr) = self.child.stderr.take() {
             // This read does not block, because no process has the other end of the pipe open any more. The script's programs have their
             // own pipes.
-            // A pipe holds little, so this is bounded. The last line says why the executor has ended.
+            // The read is bounded by the pipe's small capacity. Keep the end, because the last line says why the executor has ended.
             let _ = stderr.read_to_end(&mut words);
             words.drain(..words.len().saturating_sub(STDERR_BYTES_MAX));
         }

@@ -51,7 +51,7 @@ pub struct ScriptHost {
 
 /// Why there is no answer.
 enum Break {
-    /// The executor had exited, because it was idle, before it read the request.
+    /// The executor reached its idle timeout and exited before it read the request.
     Idled,
     Error(ScriptError),
 }

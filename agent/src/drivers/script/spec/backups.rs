@@ -15,7 +15,8 @@ use crate::model::{
 const REGION: &str = "us-east-1";
 const KEY: &str = "s3";
 
-/// `declared` may have `volumes`, with the options of each volume by its name, and `backups`. `None`: they change nothing.
+/// `declared` may have two fields: `backups`, and `volumes`, which maps each volume's name to its options. Returns `None` if all options
+/// have their default values.
 ///
 /// # Errors
 /// A sentence that names the option and its allowed values.
@@ -78,7 +79,8 @@ fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
     let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\" or like \"s3://bucket/folder\"")?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
     let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-    // A text may be the key itself, so no message may show it. `Backups::check` refuses the empty name.
+    // If `key` is a plain string, it may be the secret key itself, so no error message may show it. It becomes the empty name here, which
+    // `Backups::check` refuses.
     let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
     Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
 }

@@ -122,7 +122,8 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// A volume is a folder on one node. Two tasks that write to the same files of a database would destroy them.
+/// Limits the number of volumes, and allows at most one replica if there is a volume. A volume is a folder on one node, and two tasks that
+/// write to the same database files would corrupt them.
 fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(volume) = container.volumes().next() else { return Ok(()) };
     if container.volumes().count() > VOLUMES_PER_SERVICE_MAX {
@@ -149,7 +150,7 @@ fn beside(at: &str, value: &Value) -> Result<String, String> {
     path.ok_or_else(|| format!("`{at}` must be a file or folder beside cluster.js, like \"./web\", not {}", shown(value)))
 }
 
-/// `./web` for `web/` and `./web`. `None`: the path does not lead to something beside cluster.js.
+/// Normalizes a path: both `web/` and `./web` become `./web`. `None`: it is not a valid path inside the folder of cluster.js.
 fn plain_path(path: &str) -> Option<String> {
     let parts: Vec<&str> = path.split('/').filter(|part| !matches!(*part, "" | ".")).collect();
     let good =

@@ -1,4 +1,4 @@
-//! Reads the fields of an object that a script wrote, and refuses each wrong value with its place.
+//! Reads the fields of an object that a script wrote, and refuses each wrong value with an error that names the field.
 
 use std::collections::BTreeMap;
 

@@ -11,9 +11,9 @@ use crate::model::{
 
 /// Documented fields that only later versions support.
 const LATER: &[&str] = &["script"];
-/// More failures in a row are a mistake.
+/// The largest allowed value of `failures`. A higher value is assumed to be a mistake.
 const FAILURES_MAX: u32 = 10_000;
-/// Each check by `command` starts a process, so checks must not follow each other faster.
+/// The shortest allowed interval between checks. There is a minimum because each `command` check starts a process.
 const EVERY_MS_MIN: u64 = 100;
 const PATH_BYTES_MAX: usize = 1_024;
 
@@ -45,7 +45,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
         failures: health.read("failures", |at, value| integer(at, value, 1, FAILURES_MAX))?,
         grace_ms: health.read("grace", duration)?,
     };
-    // An image may have a check, to which these values then belong.
+    // An image may define its own health check. If the spec names no check, these values apply to the image's check.
     let may_have_check = fields.get("image").is_some() || fields.get("build").is_some();
     if read.check.is_none() {
         if let Some(field) = ["every", "timeout", "failures"].iter().find(|field| health.get(field).is_some() && !may_have_check) {

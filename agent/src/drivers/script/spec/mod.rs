@@ -1,4 +1,4 @@
-//! Reads a service (and a key) as a script writes it, strictly.
+//! Parses and strictly validates the services and keys that a script declares.
 //!
 //! An unknown field is probably a typo, which would be hard to find if we ignored it: refuse it by name. Also refuse fields that only later
 //! versions support. The executor checks each spec during the script's call, so that the error names the script's line. The host checks the

@@ -37,7 +37,8 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// The rule for the clocks of a time zone. All leaders use this rule, so only the node that runs cluster.js needs the file.
+/// Reads a time zone's rule for UTC offset and daylight saving time. The rule is stored in the spec, where later leaders find it, so only
+/// the node that runs cluster.js needs the time zone file.
 fn zone(name: &str) -> Result<DeclaredZone, String> {
     let is_name = name.split('/').all(|part| {
         part.starts_with(|c: char| c.is_ascii_alphabetic())
@@ -146,7 +147,7 @@ mod tests {
         while let Some(folder) = folders.pop() {
             for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
                 let path = entry.path();
-                // `right` has files that count leap seconds, which the system clock does not.
+                // Skip the folder `right`: its files count leap seconds, but the system clock does not.
                 if path.is_dir() && !path.ends_with("right") {
                     folders.push(path);
                 } else if let Ok(file) = fs::read(&path)

@@ -130,7 +130,7 @@ impl Replica {
         }
     }
 
-    /// Ends the executors of a project's script. Questions from people that this interrupts are asked again.
+    /// Ends the executors of a project's script. If an executor was answering a person's question, the question is queued again.
     fn end_executors(&mut self, project: Project) {
         let interrupted = self.script.answering.extract_if(.., |running| running.request.project == project);
         for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
@@ -214,7 +214,7 @@ impl Replica {
         self.script.timetables.retain(|timetable| !is_done(timetable));
     }
 
-    /// Handles a declaration of a project's script that the state refused.
+    /// Called when the state has refused a declaration from a project's script.
     pub(super) fn declaration_refused(&mut self, project: &Project, why: String) {
         if self.script.term.is_some()
             && let Some(at) = self.script.timetables.iter().position(|timetable| timetable.project == *project)

@@ -109,7 +109,7 @@ impl Replica {
         self.reply(question.ticket, answer);
     }
 
-    /// The files and folders beside cluster.js that the declaration names and its modules do not list.
+    /// The files and folders beside cluster.js that the declaration names, but that are missing from the file list in its modules.
     fn missing_files(&self, project: &Project, declared: &Declaration) -> Vec<WantedFiles> {
         let written = local_files::written(declared.services.values());
         let has_volume = |path: &str| self.state.volume(&project.full_name(&local_files::volume_name(path))).is_some();

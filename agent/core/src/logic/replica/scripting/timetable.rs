@@ -60,12 +60,12 @@ pub(super) struct Timetable {
 }
 
 impl Timetable {
-    /// A timetable whose script gets the events after this one.
+    /// A timetable whose script gets all events with an id above `event`.
     pub fn new(project: Project, event: u64) -> Timetable {
         Timetable { project, event, ..Timetable::default() }
     }
 
-    /// The timetable after this node has stopped leading. It contains only the hooks that must be called because of this.
+    /// The timetable after this node has stopped leading. It contains only the hooks that react to the loss of leadership.
     pub fn after_term(self, term: u64, event: &Event) -> Timetable {
         let listens = |kind: &RegistrationKind| *kind == RegistrationKind::On { event: event.name.clone() };
         let listeners = self.registered.iter().filter(|registration| listens(&registration.kind));

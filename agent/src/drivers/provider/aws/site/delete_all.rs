@@ -57,7 +57,7 @@ impl AwsProvider {
         }
     }
 
-    /// Removes the security groups. Call this last, because the cluster is found again by them. Returns true if no group is
+    /// Removes the security groups. Call this last, because `disco` uses the groups to find the cluster again. Returns true if no group is
     /// left, and false if something still uses one.
     ///
     /// # Errors
@@ -77,8 +77,8 @@ impl AwsProvider {
         Ok(all_gone)
     }
 
-    /// What uses the cluster's security groups and does not belong to the cluster: instances, and other groups whose rules name one of
-    /// these groups. Such a group cannot be deleted. Other users, for example load balancers, are not found.
+    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to them. A group
+    /// cannot be deleted while it is in use. Other users, for example load balancers, are not found.
     ///
     /// # Errors
     /// A request to AWS failed.

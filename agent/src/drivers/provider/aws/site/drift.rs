@@ -65,8 +65,8 @@ fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Res
             if !group.ingress.contains(&between) {
                 add(what(), format!("does not let nodes reach each other at port {PORT}"), Repair::OpenBetweenNodes(group.id.clone()));
             }
-            // The user may let chosen addresses reach any port except that of SSH, and everybody the nodes' port. `change_ports` closes the
-            // ports that everybody can reach and no service needs.
+            // The user may open any port except SSH to chosen addresses, and may open the nodes' port to all addresses. Other single ports
+            // that are open to all addresses are left to `change_ports`, which closes them if no service needs them.
             let is_fine = |rule: &Rule| {
                 let is_chosen = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
                 is_chosen || *rule == Rule::tcp(PORT, rule.peer.clone()) || service_port(rule).is_some()

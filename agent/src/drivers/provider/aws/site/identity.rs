@@ -75,7 +75,8 @@ impl AwsProvider {
         }
     }
 
-    /// A profile holds only one role, so AWS refuses a second delivery of this request. Then check which role the profile holds.
+    /// Adds the role to the profile. A profile holds only one role, so AWS refuses this request if it arrives twice. A refusal therefore
+    /// counts as success if the profile already holds the role.
     fn add_role(&self, name: &str) -> Result<(), Error> {
         let Err(error) = self.client.add_role_to_instance_profile(name, name) else { return Ok(()) };
         match self.client.instance_profile(name)? {
@@ -104,10 +105,10 @@ impl AwsProvider {
         Ok(profile.is_some() || role.is_some())
     }
 
-    /// New resources must get the cluster's tag, and changed ones must have it already (IAM User Guide, "Controlling access
-    /// to AWS resources using tags"). A launch may use only the image, type, disk size, key pair and security group that
-    /// the parameters name. So a compromised node can launch more of the same machines, up to the account's limits, but nothing more
-    /// expensive.
+    /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
+    /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the image, type, disk
+    /// size, key pair and security group that the parameters name. So a compromised node can launch more of the same machines, up to the
+    /// account's limits, but nothing more expensive.
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
         let (partition, cluster) = (self.client.partition(), self.cluster.to_string());
         let tag = tags::CLUSTER;

@@ -44,7 +44,7 @@ fn login(image_name: &str) -> &'static str {
 }
 
 impl AwsProvider {
-    /// The name of all resources of this cluster that have one. It uses only characters that both EC2 and IAM accept.
+    /// The name that all named resources of this cluster share. It uses only characters that both EC2 and IAM accept.
     pub fn name(&self) -> String {
         let plain = |c: char| if c.is_ascii_alphanumeric() || c == '-' { c } else { '-' };
         let shown: String = self.cluster_name.chars().map(plain).take(NAME_LETTERS_MAX).collect();
@@ -52,7 +52,7 @@ impl AwsProvider {
         format!("disco-{shown}-{}", &id[..8])
     }
 
-    /// The launch parameters for these wishes. Checks that image and instance type exist and fit together.
+    /// Turns the user's choice of machine into launch parameters. Checks that image and instance type exist and fit together.
     ///
     /// # Errors
     /// EC2 does not know the image or the type, or they do not fit together.
@@ -93,7 +93,8 @@ impl AwsProvider {
         found.into_iter().next().ok_or_else(|| ProviderError::Answer { what: format!("there is no image {id}") })
     }
 
-    /// The newest image that the instance type runs: for ARM if the type runs it or EC2 does not say, otherwise for Intel.
+    /// The newest image that the instance type can run. Chooses ARM if the type supports it or EC2 lists no architecture, and otherwise
+    /// Intel.
     fn newest_image(&self, offered: &[Architecture], kind: &str) -> Result<Image, ProviderError> {
         let known = [Architecture::Arm64, Architecture::X86_64];
         let wanted = known.iter().find(|architecture| offered.is_empty() || offered.contains(architecture));

@@ -68,7 +68,7 @@ impl AwsProvider {
         let name = self.name();
         match self.client.create_security_group(&name, "Nodes of a Disco cluster", vpc, &self.own_tags()) {
             Ok(id) => Ok(id),
-            // An earlier delivery of this same request created the group, or an earlier run that crashed.
+            // The group was created by an earlier delivery of this same request, or by an earlier run that crashed.
             Err(error) if error.is_duplicate() => {
                 let named = sigv4_ec2::Filter::new("group-name", [name.clone()]);
                 let found = self.client.describe_security_groups(&[], &[named]).map_err(|e| aws_error("look for the security group", e))?;
@@ -87,7 +87,7 @@ impl AwsProvider {
         self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open the nodes' port", e))
     }
 
-    /// What is missing until exactly these ports are open to everybody.
+    /// Returns the changes that are needed so that exactly these ports are open to all addresses.
     pub fn port_changes(&self, wanted: &BTreeSet<OpenPort>) -> Result<PortChanges, ProviderError> {
         Ok(self.group()?.map(|group| PortChanges::new(&group, wanted)).unwrap_or_default())
     }
@@ -175,14 +175,14 @@ pub(super) fn is_for_everybody(rule: &Rule) -> bool {
     EVERYBODY.iter().any(|everybody| rule.peer == peer(everybody))
 }
 
-/// The port that this rule opens to everybody for a service. `None`: no service gets such a rule.
+/// The port that this rule opens to everybody for a service. `None`: this is not the kind of rule that is created for services.
 pub(super) fn service_port(rule: &Rule) -> Option<OpenPort> {
     let (port, last) = rule.ports?;
     let port = OpenPort { port: u16::try_from(port).ok().filter(|_| port == last)?, udp: rule.protocol == "udp" };
     (is_for_services(&port) && for_everybody(port).contains(rule)).then_some(port)
 }
 
-/// The machines use the other ports themselves.
+/// Whether a service may use this port. The nodes' port and the SSH port are reserved for the machines themselves.
 fn is_for_services(open: &OpenPort) -> bool {
     ![PORT, SSH].contains(&open.port)
 }

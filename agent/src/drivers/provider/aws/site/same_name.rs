@@ -9,7 +9,7 @@ use sigv4_ec2::{Filter, SecurityGroup};
 use std::collections::BTreeSet;
 
 impl AwsProvider {
-    /// The other clusters in the region that have this cluster's name, and machines that are not terminated.
+    /// Finds the other clusters in the region that have the same name as this one and still have a machine that is not terminated.
     ///
     /// The search begins with security groups, because the role of a node cannot create or tag one.
     pub fn others_with_this_name(&self) -> Result<Vec<ClusterId>, ProviderError> {

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// Connections that are open at the same time through one socket. Further ones wait.
+/// The maximum number of open connections per listening socket. Additional connections wait.
 const CONNECTIONS_MAX: usize = 500;
 /// How long to wait after accept(2) has failed, for example because too many files are open.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);

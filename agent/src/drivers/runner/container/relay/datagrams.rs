@@ -19,7 +19,7 @@ const SENDERS_MAX: usize = 250;
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024;
 
-/// For each sender, the socket through which its datagrams go on.
+/// For each sender, the socket that forwards its datagrams.
 type Senders = Rc<RefCell<BTreeMap<SocketAddr, Rc<Async<UdpSocket>>>>>;
 
 /// Returns only if the socket cannot be used any more.
@@ -63,7 +63,7 @@ async fn answer(way: Rc<Async<UdpSocket>>, back: Rc<Async<UdpSocket>>, sender: S
         match way.get_ref().recv(&mut buffer) {
             Ok(length) => drop(back.get_ref().send_to(&buffer[..length], sender)),
             Err(error) if error.kind() == ErrorKind::WouldBlock => {}
-            // Nobody listens there.
+            // No program listens at the target.
             Err(_) => break,
         }
     }

@@ -1,6 +1,7 @@
 //! Sets up the container's side, from inside of its network namespace.
 //!
-//! The container has only the interface `lo`. A rule of nftables sends all its connections to other addresses to the relay.
+//! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
+//! to the relay.
 
 use super::super::{
     expressions::{self as nft, Rule},

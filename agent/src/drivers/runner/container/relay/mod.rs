@@ -1,7 +1,7 @@
 //! The network of a container on a node that is not root.
 //!
 //! An ordinary user may make a network for a container, but may not connect it with the network of the node. So a process beside the
-//! container passes on its connections: the relay. A socket stays in the network in which it was made, also if a process in another network
+//! container passes on its connections: the relay. A socket stays in the network in which it was made, even if a process in another network
 //! uses it. So the relay has one thread in each of the two networks, and each thread gets the listening sockets of the other network:
 //!
 //! - The thread in the container's network accepts connections at the ports of the node, and connects them with the ports of the container.
@@ -55,7 +55,7 @@ pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Resul
     child.release().map_err(|failure| format!("cannot start the relay for its network: {}", failure.source))?;
     drop(program);
     let sent = channel::send(&control, &Errand::Relay(order)).map_err(cannot("tell the relay what to connect"));
-    // The relay continues in the background, and is no child of this process any more.
+    // The relay continues in the background, and is no longer a child of this process.
     wait_for(pid);
     sent.and_then(|()| block_on(channel::answer(control)))
 }
@@ -75,7 +75,7 @@ pub fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, Strin
     let container = ProcessHandle::of_child(order.first).map_err(cannot("find the container"))?;
     let host: IpAddr = order.host.parse().map_err(|_| format!("`{}` is not an address", order.host))?;
     let at_ports = order.ports.iter().map(open).collect::<Result<Vec<_>, _>>()?;
-    // Only this thread exists, which is what the kernel requires here.
+    // Do this before starting the second thread: only a single-threaded process may enter a user namespace.
     enter(&container, ThreadNameSpaceType::USER)?;
     let (ready, inside) = mpsc::sync_channel(1);
     let namespace = container.as_fd().try_clone_to_owned().map_err(cannot("find the container's network"))?;

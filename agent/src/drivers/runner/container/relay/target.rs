@@ -46,7 +46,7 @@ fn name_server(settings: &str) -> SocketAddr {
     SocketAddr::new(named.unwrap_or(NAME_SERVER), NAMES)
 }
 
-/// The real address for one that the container sees.
+/// Translates an address as the container sees it into the real address.
 fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
     match wanted.ip() {
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
