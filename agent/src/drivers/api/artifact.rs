@@ -7,8 +7,7 @@
 use super::{
     Api,
     activity::Work,
-    services::join::REFUSAL_DELAY,
-    throttle::{Throttle, source_of},
+    throttle::{REFUSAL_DELAY, Throttle, source_of},
 };
 use crate::{
     drivers::{

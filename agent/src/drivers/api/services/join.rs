@@ -7,7 +7,12 @@
 
 use crate::{
     drivers::{
-        api::{Api, activity::Work, signing_error, throttle::source_of},
+        api::{
+            Api,
+            activity::Work,
+            signing_error,
+            throttle::{REFUSAL_DELAY, source_of},
+        },
         pki::{self, Purpose, TokenProof},
         wire::{
             refusal::{refuse, wrong_reply},
@@ -33,8 +38,6 @@ use tonic::{Code, Request, Response, Status};
 
 /// The secret of every valid token is at most this long.
 const SECRET_BYTES_MAX: usize = 256;
-/// A refusal is delayed by this time, plus a random part of up to the same length.
-pub const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 pub struct JoinService(pub Arc<Api>);
 
