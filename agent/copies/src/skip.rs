@@ -19,7 +19,12 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
                 star = Some((p + 1, t));
                 p += 1;
             }
-            Some(sign) if *sign == text[t] || (*sign == b'?' && text[t] != b'/') => (p, t) = (p + 1, t + 1),
+            Some(b'?') if text[t] != b'/' => {
+                // In UTF-8, the further bytes of a character begin with the bits 10.
+                let further = text[t + 1..].iter().take_while(|byte| **byte & 0xc0 == 0x80).count();
+                (p, t) = (p + 1, t + 1 + further);
+            }
+            Some(sign) if *sign == text[t] => (p, t) = (p + 1, t + 1),
             _ => match star {
                 Some((after, covered)) if text[covered] != b'/' => {
                     star = Some((after, covered + 1));
@@ -44,6 +49,7 @@ mod tests {
             ("/cache", &["cache"], &["a/cache"]),
             ("var/*/log?", &["var/a/log1"], &["var/log1", "var/a/b/log1", "x/var/a/log1", "var/a/log"]),
             ("a*b*c", &["abc", "aXbXbYc"], &["abcd", "ac"]),
+            ("K?se", &["Käse", "Kase"], &["Kse", "Kaese"]),
             ("*", &["a", "a/b"], &[]),
         ] {
             let patterns = [pattern.to_owned()];

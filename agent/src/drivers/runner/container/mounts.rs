@@ -118,7 +118,8 @@ fn of_layer(places: &Places, layer: &str, mount: &Attached) -> Result<Opened, St
             return Err(format!("the folder for {path} can only be attached with `:ro`"));
         }
         let folder = format!("{}/{COPIES}", places.task);
-        let copy = format!("{folder}/{}", path.replace('/', "_"));
+        // `/a/b` and `/a_b` must get different names.
+        let copy = format!("{folder}/{}", path.replace('_', "_u").replace('/', "_s"));
         let copied = fs::create_dir_all(&folder).and_then(|()| fs::copy(&own, &copy));
         copied.map_err(cannot(format!("copy the file for {path}")))?;
         content = rustix::fs::open(copy, OFlags::PATH | OFlags::CLOEXEC, Mode::empty()).map_err(cannot("open it"))?;
