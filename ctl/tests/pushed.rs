@@ -329,7 +329,7 @@ fn data_is_imported_given_up_and_brought_back() {
     for (name, from, why) in [
         ("data", "docker:old", "there is a volume data already"),
         ("more", "docker:missing", "no such volume"),
-        ("more", "./nothing", "is no folder on this machine"),
+        ("more", "./nothing", "is not a folder on this machine"),
         ("more", "docker:broken", "the program that packs the data ended with"),
     ] {
         let (code, said) = import(name, from);

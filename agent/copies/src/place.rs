@@ -56,7 +56,7 @@ impl Folder {
         if is_name(name) {
             Ok(self.0.join(name))
         } else {
-            Err(io::Error::new(ErrorKind::InvalidInput, format!("`{name}` is no file of a repository")))
+            Err(io::Error::new(ErrorKind::InvalidInput, format!("`{name}` is not a file of a repository")))
         }
     }
 }

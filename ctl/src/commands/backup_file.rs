@@ -75,7 +75,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
 fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     match read_whole(path, BACKUP_BYTES_MAX as u64) {
         Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(Some(bytes)),
-        Ok(_) => Err(Failure::negative("this file exists, and is no backup").hint("choose another name")),
+        Ok(_) => Err(Failure::negative("this file exists, and is not a backup").hint("choose another name")),
         Err(error) if error.kind() == ErrorKind::NotFound && path.parent().is_some_and(Path::is_dir) => Ok(None),
         Err(error) => Err(Failure::negative("this place cannot be used").caused_by(&error)),
     }

@@ -93,7 +93,7 @@ struct Packer {
 impl Packer {
     fn of_folder(folder: &Path) -> Result<Packer, String> {
         if !folder.is_dir() {
-            return Err(format!("{} is no folder on this machine", folder.display()));
+            return Err(format!("{} is not a folder on this machine", folder.display()));
         }
         let mut tar = Command::new("tar");
         tar.args(["--create", "--file=-", "--numeric-owner", "--xattrs", "--xattrs-include=*", "--directory"]).arg(folder).arg(".");

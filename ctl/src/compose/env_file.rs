@@ -33,7 +33,7 @@ pub fn parse(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<Vec<L
         let end = line.find(['=', ':']).unwrap_or(line.len());
         let name = line[..end].trim();
         if name.is_empty() || name.contains(|c: char| c.is_whitespace() || c == '"' || c == '\'') {
-            return Err(broken(format!("`{}` is no name of a variable", name.chars().take(40).collect::<String>())));
+            return Err(broken(format!("`{}` is not a valid name for a variable", name.chars().take(40).collect::<String>())));
         }
         if end == line.len() {
             lines.push(Line { name: name.to_owned(), value: known(name) });
@@ -137,8 +137,8 @@ mod tests {
     #[test]
     fn a_wrong_line_is_reported_with_its_number() {
         for (text, expected) in [
-            ("A=1\n\nB C=2", "3: `B C` is no name of a variable"),
-            ("=1", "1: `` is no name of a variable"),
+            ("A=1\n\nB C=2", "3: `B C` is not a valid name for a variable"),
+            ("=1", "1: `` is not a valid name for a variable"),
             ("A='x", "1: the quote ' is not closed"),
             ("A=1\nB='x' y", "2: after the closing quote, there is still `y`"),
             ("A=${B", "1: `${B` has no closing `}`"),

@@ -76,7 +76,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     let (file, notes) = (path.to_str().expect("it is text"), || old.ok(&["status"]));
     assert!(notes().contains("`disco backup FILE`"));
     refused(&old, &["backup", file], "short", "at least 12");
-    refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is no backup");
+    refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is not a backup");
     let said = typed(&old, &["backup", file], PASSPHRASE);
     assert!(said.contains("no copy in a bucket: first\n") && !notes().contains("`disco backup FILE`"), "{said}");
     refused(&old, &["backup", file], "another long passphrase", "belongs to a different cluster");

@@ -36,7 +36,7 @@ machine, and only programs that know the printed address can read it. Nothing on
 fn metrics(words: &ParsedArguments) -> Result<Command, Failure> {
     let address = |text: &str| {
         let wrong = || {
-            Failure::error(format!("`{text}` is no address with a port"))
+            Failure::error(format!("`{text}` is not an address with a port"))
                 .hint("write it like 127.0.0.1:9464, or 0.0.0.0:9464 for all networks")
         };
         text.parse().map_err(|_| wrong())

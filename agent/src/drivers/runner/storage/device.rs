@@ -73,7 +73,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     }
     let about = fs::metadata(device)?;
     if !about.file_type().is_block_device() {
-        return refuse("it is no block device");
+        return refuse("it is not a block device");
     }
     DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
     let is_mounted = is_mounted(folder)?;

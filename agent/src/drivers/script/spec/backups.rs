@@ -25,7 +25,7 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
         declared.get("backups").map(target).transpose().map_err(|why| format!("cluster.backups(): {why}"))?.unwrap_or_default();
     for (name, options) in declared["volumes"].as_object().into_iter().flatten() {
         if !is_name(name) {
-            return Err(format!("`{}` is no name of a volume", cut(name)));
+            return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
         let fields = Fields::of(options, "", &["backup", "size", "on_loss"], &["disk"]).map_err(named)?;
