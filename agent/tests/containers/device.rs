@@ -61,7 +61,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     assert_eq!(run(None, None).as_deref(), Ok("1"));
     refused(run(Some(&own), None), "has volumes on its own disk");
     fs::remove_dir_all(&volume).expect("the disk works");
-    refused(run(Some("/dev/null"), None), "no block device");
+    refused(run(Some("/dev/null"), None), "not a block device");
     assert!(Command::new("mkfs.ext4").args(["-q", &other]).status().is_ok_and(|status| status.success()));
     let start = || {
         let mut bytes = vec![0; 1 << 20];

@@ -180,11 +180,8 @@ fn nine_stacks_run_together_as_their_files_promise() {
     assert!(refused.contains("the variable FLOWS_KEY is required: set FLOWS_KEY to a long random text"), "{refused}");
     assert!(stacks.project.status().is_some_and(|status| status["services"] == serde_json::json!([])), "nothing is started");
     stacks.project.write(".env", "FLOWS_KEY=a-long-random-text\n");
-    let planned = stacks.project.disco(&["plan"]);
-    let (plan, warnings) = (text(&planned.stdout), text(&planned.stderr));
+    let warnings = text(&stacks.project.disco(&["plan"]).stderr);
     assert!(warnings.lines().any(|line| line.starts_with("warning: media.yaml") && line.contains("MEDIA_URL")), "{warnings}");
-    let of_database = plan.split("+ service ").find(|service| service.starts_with("files-db")).unwrap_or_default();
-    assert!(of_database.lines().any(|line| line.contains("stop.timeout") && line.ends_with("1m")), "{plan}");
     stacks.project.ok(&["apply", "--yes"]);
     note("all services run");
     stacks.started_once(&["blog-site", "files-cloud", "watch-metrics", "flows-page", "flows-worker"]);

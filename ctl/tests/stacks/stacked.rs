@@ -80,6 +80,16 @@ pub fn files_are_shared(stacks: &Stacks) {
     );
     let volumes = stacks.project.ok(&["volume", "ls"]);
     assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume binds the cache to a node: {volumes}");
+    // `disco plan` shows how long the cluster waits for `db` now, if the file says something else.
+    let file = stacks.project.path().join("files.yaml");
+    let text = fs::read_to_string(&file).expect("this test made the file");
+    stacks.project.write("files.yaml", &text.replace("stop_grace_period: 1m", "stop_grace_period: 2m"));
+    let plan = crate::common::text(&stacks.project.disco(&["plan"]).stdout);
+    assert!(
+        plan.lines().any(|line| line.contains("files-db") && line.contains("stop.timeout") && line.contains("60 s -> 120 s")),
+        "{plan}"
+    );
+    stacks.project.write("files.yaml", &text);
     // The proxy is in the network `front`. Of this stack, only `cloud` is in that network, too.
     assert!(stacks.output("gateway-proxy", ". /stand-in/http.sh; get cloud:80 /").contains("files of admin"));
     stacks.fails("gateway-proxy", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");

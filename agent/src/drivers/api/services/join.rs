@@ -30,10 +30,7 @@ use proto::{
     Caller, CallerStatusHandle, Message as _,
     v1::{self, forward_reply::Reply, forward_request::Request as Wire, join_server::Join},
 };
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Instant};
 use tonic::{Code, Request, Response, Status};
 
 /// The secret of every valid token is at most this long.
