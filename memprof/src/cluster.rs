@@ -330,10 +330,11 @@ impl Cluster {
 
 impl Drop for Cluster {
     fn drop(&mut self) {
-        let tasks = self.task_processes();
+        let addresses = addresses(&self.dir());
         // If the cluster does not answer, the code below ends its processes.
         let _ = self.disco(&["destroy", "--yes"]);
-        for pid in tasks.into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
+        // List the tasks only now: other programs may have got the process ids of those that `destroy` has ended.
+        for pid in tasks_of(&addresses).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::KILL);
         }
         // End all processes that still run from this folder.
