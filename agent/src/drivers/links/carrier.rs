@@ -97,7 +97,7 @@ impl Carrier {
             let tls = UnbufferedClientConnection::new(Arc::new(settings), name).map_err(io::Error::other)?;
             shake_hands(&socket, Tls::Client(Box::new(tls))).await
         };
-        let (tls, begun) = within(HANDSHAKE, handshake).await?;
+        let (tls, begun) = Box::pin(within(HANDSHAKE, handshake)).await?;
         Carrier::new(socket, node, tls, begun)
     }
 
@@ -125,7 +125,7 @@ impl Carrier {
             let tls = UnbufferedServerConnection::new(Arc::new(settings)).map_err(io::Error::other)?;
             shake_hands(&socket, Tls::Server(Box::new(tls))).await
         };
-        let (tls, begun) = within(HANDSHAKE, answer).await?;
+        let (tls, begun) = Box::pin(within(HANDSHAKE, answer)).await?;
         let certificate = if let Tls::Server(tls) = &tls { tls.peer_certificates().and_then(|chain| chain.first()) } else { None };
         let identity = certificate.map(|certificate| Identity::read(certificate)).transpose().map_err(io::Error::other)?;
         match identity.map(|identity| identity.subject) {

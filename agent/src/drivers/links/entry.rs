@@ -56,7 +56,8 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    let (_, upstream) = connect_upstream(shared, service, target, port, None).await?;
+    // A future keeps the memory of its largest step until it ends. So this step is boxed: most connections live much longer than it.
+    let (_, upstream) = Box::pin(connect_upstream(shared, service, target, port, None)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
         Upstream::Socket(socket) => relay::between_sockets(&shared.buffers, caller, socket).await,
@@ -103,7 +104,7 @@ pub async fn connect_upstream(
             let open = Open { service: service.to_owned(), target: target.to_owned(), task: endpoint.task, port };
             let has_choice = left.iter().any(|other| other.node != endpoint.node && !shared.is_avoided(other.node));
             let upstream = if endpoint.node == setting.node {
-                exit::connect(shared, &open).await.map(Upstream::Socket)
+                Box::pin(exit::connect(shared, &open)).await.map(Upstream::Socket)
             } else {
                 over_carrier(shared, endpoint, &open, has_choice).await.map(Upstream::Carrier)
             };
@@ -156,7 +157,7 @@ async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_cho
     }
     let setting = shared.setting();
     let connected = match setting.table.relay.as_ref().filter(|relay| relay.leads_to.contains(&endpoint.node)) {
-        Some(relay) => join::connect(shared, relay, endpoint.node).await,
+        Some(relay) => Box::pin(join::connect(shared, relay, endpoint.node)).await,
         None => Carrier::connect(&shared.keys, endpoint.node, &endpoint.address).await,
     };
     let carrier = Rc::new(connected.inspect_err(|_| shared.avoid(endpoint.node))?);

@@ -36,14 +36,15 @@ const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
 pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
-    let carrier = Carrier::accept(&shared.keys, socket).await?;
+    // The short steps are boxed, so that an open connection does not keep their memory.
+    let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
     let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
     match first {
         (Kind::Offer, _) => {
             shared.take_offer(carrier);
             Ok(())
         }
-        (Kind::Through, node) => join::serve(&shared, carrier, &node).await,
+        (Kind::Through, node) => Box::pin(join::serve(&shared, carrier, &node)).await,
         _ => answer(&shared, &carrier, first).await,
     }
 }
@@ -60,7 +61,7 @@ pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, 
         let connected = if counted.is_none() {
             Err(io::Error::other("the node carries as many connections as it can"))
         } else if may_connect(&shared.setting().table, carrier.node, &open) {
-            connect(shared, &open).await
+            Box::pin(connect(shared, &open)).await
         } else {
             Err(io::Error::other(format!("no task of `{}` there may call `{}`", open.service, open.target)))
         };

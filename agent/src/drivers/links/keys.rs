@@ -13,6 +13,8 @@ use std::{
 
 /// How many TLS handshakes may run at the same time, in each direction. Each needs several kilobytes.
 const HANDSHAKES_MAX: usize = 16;
+/// The same for handshakes that this node begins. Their buffers leave holes in the heap, between the connections that stay.
+const OWN_HANDSHAKES_MAX: usize = 8;
 /// How many connections may exist that have not shown a certificate yet: in all, and from one address.
 const STRANGERS_MAX: usize = 128;
 const STRANGERS_PER_ADDRESS_MAX: usize = 8;
@@ -32,7 +34,7 @@ impl Keys {
     pub fn new(folder: &Path) -> Keys {
         Keys {
             incoming: Semaphore::new(HANDSHAKES_MAX),
-            outgoing: Semaphore::new(HANDSHAKES_MAX),
+            outgoing: Semaphore::new(OWN_HANDSHAKES_MAX),
             strangers: RefCell::default(),
             files: KeyFiles::new(folder),
             certificate: folder.join("node.crt"),

@@ -149,7 +149,7 @@ async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> 
                 }
                 return Ok(());
             }
-            Message::Visits => return visits::serve(shared, stream).await,
+            Message::Visits => return Box::pin(visits::serve(shared, stream)).await,
             Message::Facts => {
                 let facts = shared.facts.borrow_mut().list(&shared.setting().table);
                 return wire::send(&mut &stream, &facts).await;

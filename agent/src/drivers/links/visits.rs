@@ -36,7 +36,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
     if !is_public(&shared, &visit) {
         return refuse(&stream, "the service is not public").await;
     }
-    let (task, upstream) = match connect_upstream(&shared, "", &visit.target, visit.port, visit.wanted).await {
+    let (task, upstream) = match Box::pin(connect_upstream(&shared, "", &visit.target, visit.port, visit.wanted)).await {
         Ok(found) => found,
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
