@@ -250,6 +250,11 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG") {
         command.env_remove(name);
     }
+    // glibc keeps the stacks of ended threads for reuse: 0.6 MB on a node that has started many tasks. Only this variable turns that off,
+    // and the node's other processes inherit it. musl, which releases use, keeps no stacks.
+    if std::env::var_os("GLIBC_TUNABLES").is_none() {
+        command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0");
+    }
     command.args(["--detach", "--await-record", "--config"]).arg(folder.config()).current_dir("/");
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(log);
     let mut starter = probe::spawn_new(&mut command)?;
