@@ -7,7 +7,7 @@ use crate::sampler::Measured;
 use serde::Deserialize;
 use std::{collections::BTreeMap, fmt};
 
-/// The highest budget of a state, in bytes.
+/// The highest budget allowed for a lasting state of a node, such as `idle-leader`, in bytes.
 const STATE_MAX: u64 = 10_000_000;
 /// The highest budget of a peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;

@@ -1,6 +1,6 @@
 //! Restores a folder of a snapshot.
 //!
-//! All files are made relative to their open folder, which this process has just made, and never replace anything. So nothing outside of
+//! Each file is created in a folder that this process has just created and holds open. No file is replaced. So nothing outside of
 //! the new folder can change, whatever names and links the copy has.
 
 use crate::{
@@ -31,7 +31,7 @@ use std::{
 /// temporary folder. `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
-/// Nothing is at `into` after an error.
+/// After an error, `into` is unchanged, unless only the final sync of its parent folder failed.
 pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = match snapshot {
@@ -134,7 +134,7 @@ impl Restore<'_> {
     }
 }
 
-/// Owner, attributes, mode and times.
+/// Writes a file's content, and sets its owner, attributes, mode and times.
 impl Restore<'_> {
     fn write(&mut self, file: &File, node: &Node) -> Result<(), Error> {
         let mut length = 0;

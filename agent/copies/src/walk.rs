@@ -46,7 +46,7 @@ pub struct Walk<'r, 'p> {
     /// Whether this is the first pass. Later passes must cut files in the same way, so that they can reuse the chunks that the first pass
     /// stored.
     pub is_first: bool,
-    /// While the services are paused: when the pause must end, and how long it was allowed to be.
+    /// The deadline of the pause, and its time limit (for the error message). `None` if the services are not paused.
     pub pause: Option<(Instant, Duration)>,
     pub counts: Counts,
 }

@@ -104,7 +104,7 @@ impl Client {
         body: &str,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
-        // Each change names the whole set, so a second delivery changes nothing. At most, a repeated `Create` or `Delete` is refused.
+        // Each change names the whole set, so a second delivery changes nothing. At worst, a repeated `Create` or `Delete` is refused.
         self.ask_xml(action, method, &format!("{VERSION}/{path}"), body, Idempotency::Idempotent, read)
     }
 }

@@ -5,7 +5,8 @@
 use crate::drivers::{runner::record, task_logs::folder_name};
 use std::{fs, io, path::Path};
 
-/// Moves the logs of all recorded and forgotten tasks. `tasks`: the folder with the records; `logs`: the one with the logs.
+/// Moves the log of each task that has a record, and the logs in `tasks/forgotten`.
+/// `tasks`: the folder with the records; `logs`: the one with the logs.
 ///
 /// # Errors
 /// A folder cannot be made, or a file cannot be moved.

@@ -76,7 +76,7 @@ impl Replica {
         self.state.projects().filter_map(view).collect()
     }
 
-    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why copies are missing. Both come from one run
+    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks have no place. Both come from one run
     /// of the plan for services, because this run is expensive, and a waiting client reads the status after each change.
     fn status(&self) -> StatusView {
         let mut status = self.facts();
@@ -147,7 +147,7 @@ impl Replica {
         }
     }
 
-    /// The status for a client that may apply this project only.
+    /// The status for a client whose access is limited to this project.
     fn status_for(&self, project: &Project) -> StatusView {
         let mut status = self.facts();
         explain(&mut status.services, self.with_plan_input(plan::unplaced).unwrap_or_default());
@@ -155,7 +155,7 @@ impl Replica {
         status.volumes.retain(|volume| project.owns(&volume.name));
         status.given_up_volumes.retain(|volume| project.owns(&volume.name));
         status.events.retain(|event| event.project().is_none_or(|of| of == *project));
-        // Keep the first project in the list, so that the client can see that other projects may exist.
+        // Keep a blank entry for the first project, so that the client can see that other projects may exist.
         status.projects.retain(|known| known.project == *project || known.project.is_first());
         status.projects.iter_mut().filter(|known| known.project != *project).for_each(|other| *other = ProjectView::default());
         status.images.retain(|image| owner(&image.name).as_ref() == Some(project));

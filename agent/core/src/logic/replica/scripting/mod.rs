@@ -30,7 +30,8 @@ pub(super) struct Scripting {
     term: Option<u64>,
     /// The newest event from before this term.
     event_before: u64,
-    /// One for each project, in the order of `State::projects`. After a term: the projects whose `follower` hooks must still run.
+    /// One for each project, in the order of `State::projects`.
+    /// When this node no longer leads: only the projects whose `follower` hooks must still run.
     timetables: Vec<Timetable>,
     /// Index of the timetable whose hook ran last: the search for the next hook starts after it.
     last: usize,
@@ -63,7 +64,7 @@ impl Replica {
         }
     }
 
-    /// Called in each round of `settle`: begins and ends the scripts' term, and makes the calls that are due.
+    /// Called in each round of `settle`: starts or stops the scripts if the leadership has changed, and makes the calls that are due.
     pub(super) fn call_due_scripts(&mut self) {
         let term = self.consensus.as_ref().map(|c| c.term()).filter(|_| self.leads_settled());
         if self.script.term != term {
