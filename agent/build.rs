@@ -1,8 +1,8 @@
-//! Puts the commit from which the program was built, and the machine that it is for, into the text of its version.
+//! Adds the git commit and the target platform to the program's version string.
 //!
-//! None of this depends on the time or on the folder, so the same commit gives the same bytes everywhere. The commit comes from
-//! `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A build for tests names
-//! no commit, because Cargo would have to build it again after every commit.
+//! The version string does not depend on the time or the folder of the build, so a commit always builds to the same bytes. The commit comes
+//! from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A build for tests
+//! names no commit, because Cargo would otherwise rebuild the program after every commit.
 
 use std::{
     env, fs,
@@ -28,12 +28,13 @@ fn main() {
 }
 
 fn from_git() -> Option<String> {
-    // An archive may have been unpacked inside another project. Do not use that project's commit.
+    // A source archive of Disco may have been unpacked inside another project's git repository. Do not use that project's commit.
     let top = fs::canonicalize("..").ok()?;
     if Path::new(&git(&["rev-parse", "--show-toplevel"])?) != top {
         return None;
     }
-    // Git adds a line to this file for each commit. The file HEAD does not change then, because it contains only the name of the branch.
+    // Watch `logs/HEAD`, because git adds a line to it for each commit. A commit does not change the file `HEAD`, which contains only the
+    // name of the branch.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         let log = PathBuf::from(log);
         println!("cargo::rerun-if-changed={}", log.display());
@@ -50,6 +51,7 @@ fn from_archive() -> Option<String> {
     println!("cargo::rerun-if-changed=commit.txt");
     let text = fs::read_to_string(Path::new("commit.txt")).ok()?;
     let digits = text.trim();
-    // `git archive` replaces the placeholder in commit.txt (gitattributes(5), export-subst). Otherwise the file still has the placeholder.
+    // `git archive` replaces the placeholder in commit.txt (gitattributes(5), export-subst). Outside of an archive, the file still contains
+    // the placeholder.
     digits.bytes().all(|byte| byte.is_ascii_hexdigit()).then(|| digits.get(..DIGITS).map(str::to_owned)).flatten()
 }

@@ -1,11 +1,11 @@
 //! Generates Rust code from the files in `proto/`. This needs no `protoc`: protox parses them, and tonic-prost-build writes the code.
 //!
-//! Also writes a list of the streaming methods. A call that does not stream needs a deadline, and a stream must not have one, but both look
-//! the same in HTTP.
+//! Also writes a list of the streaming methods. A call that does not stream needs a deadline, and a stream must not have one. Client and
+//! server need the list because both kinds of call look the same in HTTP.
 
 use std::{env, error::Error, fmt::Write, fs, path::PathBuf};
 
-/// Messages with secrets in plain text. `src/plain.rs` has their `Debug`, which leaves the secrets out.
+/// Messages with secrets in plain text. `src/plain.rs` implements `Debug` for them by hand, to leave the secrets out.
 const WITH_SECRETS: [&str; 2] = [".disco.v1.SecretSet", ".disco.v1.ReportReply"];
 
 fn main() -> Result<(), Box<dyn Error>> {

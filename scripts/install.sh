@@ -3,11 +3,12 @@
 #
 #     sh install.sh [--from FOLDER|URL] [--to FOLDER]
 #
-# --from: where SHA256SUMS and the archives are. Default: the folder of this script. It is needed if the script is piped into a shell.
+# --from: where SHA256SUMS and the archives are. Default: the folder of this script. This option is required if the script is piped into a
+# shell.
 # --to: where the programs go. Default: /usr/local/bin for root, ~/.local/bin for everybody else.
 #
 # Old programs are replaced only when the new ones are complete, match SHA256SUMS and run. The checksums come from the same place as the
-# archives, so they detect damaged files, but not a compromised server. Use https, so that nobody can change the files on their way.
+# archives, so they detect damaged files, but not a compromised server. Use https, so that the files cannot be changed in transit.
 set -eu
 # If CDPATH is set, `cd` may print the path of the folder.
 unset CDPATH
@@ -21,7 +22,7 @@ need() {
     command -v "$1" >/dev/null || fail "there is no \`$1\` on this machine" "install it with the system's package manager, then run this again"
 }
 
-# The platform of this machine, as the names of the archives have it.
+# Prints this machine's platform in the form that the archives' names use.
 platform() {
     case $(uname -s)-$(uname -m) in
         Linux-x86_64 | Linux-amd64) echo linux-x86_64 ;;
@@ -38,7 +39,7 @@ fetch() {
                 # A redirect must not lead from https to http.
                 curl -fsSL --proto-redir =https --connect-timeout 20 -o "$new/$1" "$from/$1"
             elif command -v wget >/dev/null; then
-                # wget can refuse all redirects, but not only those to http.
+                # wget has no option to refuse only redirects to http. So for an https address, refuse all redirects.
                 case $from in
                     https://*) wget -q --max-redirect=0 -O "$new/$1" "$from/$1" ;;
                     *) wget -q -O "$new/$1" "$from/$1" ;;
@@ -82,7 +83,7 @@ main() {
     # Without these two lines, some shells do not remove the folder when a signal ends them.
     trap 'exit 130' INT
     trap 'exit 143' HUP TERM
-    # Look for the systemd unit: not every user can see the files in /etc/disco.
+    # Detect a node by its systemd unit, and not by the files in /etc/disco, which not every user can see.
     if [ "$to" = /usr/local/bin ] && [ -e /etc/systemd/system/disco.service ]; then
         fail "this machine is a node of a cluster and runs $to/discod" "replace it with \`disco upgrade\`, or choose another folder with --to"
     fi
@@ -105,7 +106,8 @@ main() {
     chmod 755 "$new/$name/disco" "$new/$name/discod"
     { version=$("$new/$name/disco" --version) && "$new/$name/discod" --version >/dev/null; } \
         || fail "the new programs do not run in $to" "if that file system is mounted with \`noexec\`, choose another folder with --to"
-    # A rename can reach the disk before the file's contents. Not every `sync` accepts names.
+    # Flush the new files first, because otherwise the rename could reach the disk before their contents. If `sync` does not accept file
+    # names, flush everything.
     sync "$new/$name/disco" "$new/$name/discod" 2>/dev/null || sync
     mv -f "$new/$name/discod" "$new/$name/disco" "$to/" || fail "cannot replace the programs in $to" "run this again as their owner"
     echo "installed in $to: $version"
@@ -121,5 +123,5 @@ main() {
     esac
 }
 
-# The last line starts everything, so that a shell that got only a part of this file does nothing.
+# All work starts in this last line. So if the download of this script is cut off, the shell installs nothing.
 main "$@"

@@ -4,7 +4,7 @@ set -euo pipefail
 
 root=$(cd "$(dirname "${BASH_SOURCE[0]}")/.." && pwd -P)
 cd "$root"
-# Other clones reuse the files in this folder: downloaded tools, and compiled third-party crates.
+# All clones of this repository share the files in this folder: downloaded tools, and compiled third-party crates.
 cache=${DISCO_CACHE:-${XDG_CACHE_HOME:-$HOME/.cache}/disco}
 tools=${DISCO_TOOLS:-$cache/tools}
 export DISCO_TOOLS=$tools
@@ -52,16 +52,17 @@ sim() { cargo test --config 'profile.dev.package.disco-core.opt-level=1' --works
 
 # chaos ARGUMENT ...: runs the chaos test, if possible in network namespaces.
 chaos() {
-    # Root can make network namespaces. With this variable, the test fails if it cannot make them, and does not leave out faults.
+    # Root can make network namespaces. If the namespaces cannot be made, this variable makes the test fail. Without the variable, the test
+    # would skip the faults that need namespaces.
     [ "$(id -u)" != 0 ] || { install_missing ip iproute2 iptables iptables && export DISCO_CHAOS_NAMESPACES=needed; } || return
     cargo test --workspace --locked --test chaos -- "$@"
 }
 
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
-# our own crates; `keep_crates` stores them. Clones never share one folder: cargo distinguishes a package in two clones only by the times
-# of its files, so it could use a program that was built from the other clone.
-# The arguments of both functions are folders below target/ that contain one build profile each. The functions do nothing if a variable
-# sets cargo's folders.
+# our own crates; `keep_crates` stores them. Clones never share one target folder. cargo would tell the two clones' versions of a package
+# apart only by file times, so it could use a program that was built from the other clone.
+# The arguments of both functions are folders below target/ that contain one build profile each. The functions do nothing if an environment
+# variable such as CARGO_TARGET_DIR changes cargo's folders.
 crates=$cache/crates
 crates_bytes_max=8000000000
 cargo_folder=${CARGO_TARGET_DIR-}${CARGO_BUILD_TARGET_DIR-}${CARGO_BUILD_BUILD_DIR-}
@@ -112,8 +113,8 @@ keep_profile() {
     mv "$new" "$2"
 }
 
-# Sets the commit that `--version` prints, with `+changes` if the files differ from it. Without git, agent/build.rs looks for the commit
-# that `git archive` has written into the source.
+# Sets the commit that `--version` prints. Appends `+changes` if there are uncommitted changes. Outside a git clone, this function sets
+# nothing, and agent/build.rs uses the commit that `git archive` has written into the source.
 name_commit() {
     local commit
     [ "$(git -C "$root" rev-parse --show-toplevel 2>/dev/null)" = "$root" ] || return 0
@@ -124,8 +125,8 @@ name_commit() {
 
 # Builds target/bin/{disco,discod}: one static file each.
 build_release() { release_of -p agent -p ctl && link_release disco discod; }
-# Builds target/bin/memprof in release mode, so that the measuring program does not slow the measurement down. This is a separate build:
-# in one build, cargo would compile the crates of `disco` and `discod` with the features that memprof needs.
+# Builds target/bin/memprof in release mode, so that the measuring program does not slow the measurement down. memprof is built separately,
+# because in a combined build cargo would compile the crates of `disco` and `discod` with the features that memprof needs.
 build_memprof() { release_of -p memprof && link_release memprof; }
 release_of() {
     need_toolchain
@@ -156,7 +157,8 @@ EOF_JS
     "$1/disco" --dir "$2" bootstrap --yes >/dev/null 2>"$2/bootstrap.log" || { cat "$2/bootstrap.log" >&2; return 1; }
 }
 
-# end_instances DIR: kills the local nodes of this project folder, which run the copies of discod in it, and then their tasks.
+# end_instances DIR: kills the local nodes of this project folder, and then their tasks. A node is killed only if its process runs a copy of
+# discod from this folder.
 end_instances() {
     local dir pid exe file
     dir=$(cd "$1" && pwd -P)

@@ -16,7 +16,7 @@ fn code(status: &Status) -> &str {
     status.metadata().get("disco-code").map_or("", |code| code.to_str().expect("codes are ASCII"))
 }
 
-/// A leader, another manager and a worker.
+/// Starts three nodes: a leader, a node that joins with a manager token, and a worker.
 fn cluster() -> [Daemon; 3] {
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
@@ -33,7 +33,7 @@ fn look() -> v1::ReadRequest {
     v1::ReadRequest { stale: true, query: Some(query) }
 }
 
-/// Repeats a read until the node answers with this error code. An empty code means that the read succeeds.
+/// Repeats a read until the node answers with this error code. If `wanted` is empty, repeats the read until it succeeds.
 async fn until_told(channel: &Channel, wanted: &str) {
     let asked = async {
         loop {

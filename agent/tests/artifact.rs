@@ -1,4 +1,4 @@
-//! Tests how a new machine downloads `discod` from a manager with curl, as the user-data of a launched machine does.
+//! Tests how a new machine downloads `discod` from a manager with curl, as the user-data script of a newly launched machine does.
 
 mod common;
 
@@ -73,7 +73,8 @@ fn peak(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
 }
 
-/// The pass for downloads that belongs to a join token. A launched machine gets both.
+/// Derives the download pass from a join token. The pass is a credential that only allows downloads. A launched machine gets both the token
+/// and the pass.
 fn pass(token: &str) -> String {
     token.parse::<JoinToken>().expect("a valid token").fetch_pass().to_string()
 }

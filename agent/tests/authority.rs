@@ -50,7 +50,8 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     assert!(nodes.iter().all(|node| trusted(node) == [old[0].clone(), new.clone()]));
     assert_ne!(new, old[0]);
 
-    // The change waits for a node that is down. A node that joins in the meantime also gets a certificate from the new authority.
+    // The replacement of the authority cannot advance while a node is down. A node that joins in the meantime also gets a certificate from
+    // the new authority.
     nodes[3].kill();
     let token = nodes[1].token("manager");
     nodes[0].write(advance("introduced")).expect("every node trusts the new authority");

@@ -1,4 +1,5 @@
-//! Tests which callers a real daemon accepts on its port and its control socket, and what it answers to the others.
+//! Tests which callers a real daemon accepts on its port and its control socket, and which errors it returns to the callers that it
+//! refuses.
 
 mod common;
 
@@ -8,7 +9,7 @@ use tonic::{Code, Status};
 
 type Shown = (Vec<u8>, Vec<u8>);
 
-/// Reads over the port, with this certificate or with none.
+/// Reads the status over the node's TCP port. `shown` is the client's certificate and key, if it has any.
 fn read(node: &Daemon, shown: Option<&Shown>) -> Result<v1::ReadReply, Status> {
     let query = Some(v1::read_request::Query::Status(v1::StatusQuery {}));
     block_on(async |spawner| {
@@ -57,7 +58,8 @@ fn requests_of_unknown_callers_workers_and_removed_nodes_are_refused() {
     assert_eq!(code(&refused), "denied", "{refused}");
     assert_eq!(node.status().expect("the leader answers").desired_nodes, 1, "the refused requests changed nothing");
 
-    // The owner of a worker's machine has no rights in the cluster: the worker names the leader, but forwards nothing.
+    // The owner of a worker's machine has no rights in the cluster: the worker refuses the request and names the leader, instead of
+    // forwarding the request.
     let refused = worker.set("from", "worker").expect_err("a worker forwards no requests");
     assert_eq!((refused.code(), code(&refused)), (Code::Unavailable, "not_a_manager"), "{refused}");
     assert!(refused.message().contains(&node.address), "{refused}");

@@ -1,8 +1,8 @@
 //! Checks the packages that the build uses against `deny.toml`, without a network.
 //!
-//! cargo-deny makes these checks and more, but must be built first. `cargo metadata` is always available, and is enough to check licences,
-//! duplicate versions and sources. Advisories need a database from the internet. So this test only checks that Cargo.lock still contains
-//! the crate of each accepted advisory.
+//! cargo-deny makes these checks and more, but that tool would have to be built first. `cargo metadata` is always available, and is enough
+//! to check licences, duplicate versions and sources. Checking security advisories would need a database from the internet. So for each
+//! advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the affected crate.
 
 use serde::Deserialize;
 use std::{
@@ -90,7 +90,7 @@ fn packages(policy: &Policy) -> Vec<Package> {
     metadata.packages.into_iter().filter(|package| used.contains(&package.id)).collect()
 }
 
-/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is its old spelling of `A OR B`.
+/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is an old spelling of `A OR B`.
 fn is_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();

@@ -8,8 +8,8 @@ use common::{BOUND, Daemon, until};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 
-/// Number of attempts to find a cluster. There is at least half a second between two attempts, so all of them together take several times
-/// `originate_after`.
+/// How many of a node's attempts to find a cluster the test waits for. There is at least half a second between two attempts, so all of them
+/// together take several times `originate_after`.
 const LOOKS: usize = 8;
 
 fn bake(folder: &Path) {
@@ -78,7 +78,8 @@ fn a_node_of_an_image_joins_an_existing_cluster_instead_of_creating_one() {
     assert_eq!(lost.ended().code(), Some(2));
     assert!(lost.log().contains("each has a certificate of another CA"), "{}", lost.log());
 
-    // If one seed belongs to the node's own cluster, the node joins this cluster. If no seed answers, the node creates the cluster.
+    // Seeds are the addresses at which a node looks for its cluster. If no seed answers, the node creates the cluster. If one seed belongs
+    // to the node's own cluster, the node joins that cluster.
     let first = baked(&[&common::address()]);
     first.until("the node creates the cluster", |status| status.leader.is_some());
     let _second = baked(&[&others.address, &first.address]);

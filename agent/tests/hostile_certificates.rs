@@ -1,5 +1,5 @@
-//! Attacks with certificates that give no access: another cluster's, an expired one, a worker's, a removed node's. Also managers that send
-//! messages in the name of another manager.
+//! Tests attacks with certificates that must not give access: expired certificates, and those of another cluster, of a worker or of a
+//! removed node. Also tests managers that send messages in the name of another manager.
 
 mod common;
 
@@ -106,7 +106,8 @@ fn a_worker_can_report_only_for_itself() {
         common::block_on(async |spawner| {
             let channel = thief.channel(&spawner, &target.address);
             let (mut disco, mut peer) = (channel.admin_client(), channel.peer_client());
-            // A worker knows only the managers. So it refuses even its own certificate.
+            // The only nodes that a worker knows are the managers. So the worker treats even a caller with its own certificate as an
+            // unknown node.
             let (code, words) = match target.address == first.address {
                 true => (Code::PermissionDenied, "is a worker; only"),
                 false => (Code::Unauthenticated, "is not a node of this cluster"),
@@ -148,7 +149,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
     let before = (first.picture(), first.member().term);
     let member = |name: &str| status.nodes.iter().find(|node| node.name == name).expect("the node has joined").member;
     let thief = Intruder::posing_as(&third);
-    // Messages that would remove the leader from its role or rewrite its log, in the name of each other member.
+    // Forge messages that would depose the leader or rewrite its log. Send them in the name of each other member.
     let forged = |from: u64| [vote(1, from, 1000), heartbeat(1, from, 1000), append(1, from, 1000)];
     let batch = |messages: Vec<Vec<u8>>| v1::RaftBatch { messages, to_member: 1, ..Default::default() };
     common::block_on(async |spawner| {
@@ -220,7 +221,8 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         first.until("the removed node is no longer listed", |status| status.nodes.len() == 2);
         let out = Instant::now();
         for (say, stream) in open {
-            // The refusal may come while the node is no longer a manager but still in the node list, so only its id is certain.
+            // The wording of the refusal depends on timing, because for a moment the node is no longer a manager but is still in the node
+            // list. So check only that the message contains the node's id.
             let ended = or(stream, late()).await.expect_err("a removed sender is refused");
             assert!(ended.code() != Code::DeadlineExceeded && ended.message().contains(&id), "{ended}");
             drop(say);
@@ -259,7 +261,8 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
     assert_eq!(first.status().expect("the leader answers").nodes.len(), 2);
 }
 
-/// Waits until the node accepts this caller as a manager. Only then does it refuse the request because of the missing keyring.
+/// Waits until the node accepts this caller as a manager. To detect this, the function sends a request without a keyring. The node
+/// complains about the keyring only if it has accepted the caller.
 async fn manager_is_known_at(channel: &proto::Channel) {
     let known = async {
         while channel

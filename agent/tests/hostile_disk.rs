@@ -1,5 +1,5 @@
-//! Data directories with damaged, missing or foreign files, and full disks. The daemon names the file and what is wrong with it, changes
-//! nothing, and never continues with an empty store.
+//! Tests data directories with damaged, missing or foreign files, and full disks. The daemon must name the file and what is wrong with it.
+//! It must change nothing, and must never continue with an empty store.
 
 mod common;
 
@@ -16,7 +16,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Names and contents of all files, except for the lock: it holds the process id of the last daemon that was started.
+/// Names and contents of all files, except the lock file. That file changes at each start, because it holds the daemon's process id.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let entries = fs::read_dir(folder).expect("the data directory exists").map(|entry| entry.expect("readable").path());
     let plain = entries.filter(|path| path.is_file() && !path.ends_with("lock"));
@@ -41,7 +41,7 @@ enum Harm {
     Random(usize),
     Empty,
     Folder,
-    /// Replaces the content with an undamaged file that does not fit this node.
+    /// Replaces the content with valid content that does not belong to this node.
     Other(Vec<u8>),
 }
 
@@ -113,7 +113,8 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     for (number, (name, harm, words)) in table.iter().enumerate() {
         let path = node.data().join(name);
         harm.hurt(&path);
-        // To learn whether there should be a keyring, the daemon has to open the store, and redb writes to every file it opens.
+        // If the keyring is damaged, allow the store to change. The daemon must open the store to learn whether there should be a keyring,
+        // and the database library redb writes to every file that it opens.
         let opened = *name == "keyring";
         let untouched = || {
             let mut files = files(&node.data());
@@ -190,7 +191,7 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     let disk = Disk::make(&poor.data());
     poor.start();
     first.until("three voters", |status| status.voters.len() == 3 && status.nodes.iter().all(|node| node.state == "ready"));
-    // Values that a small disk has no room for: each is stored in the log and again in snapshots.
+    // Write large values, so that the node soon needs more disk space. Each value is stored in the log and again in snapshots.
     let value = "x".repeat(60_000);
     let hog = disk.fill();
     until("the node with the full disk to stop", common::BOUND * 2, || {

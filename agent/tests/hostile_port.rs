@@ -20,8 +20,8 @@ use std::{
 };
 use tonic::Code;
 
-/// How much the daemon's memory may grow under many connections. The test build needs more memory than the release, but its memory does not
-/// grow more.
+/// How much the daemon's memory may grow under many connections. The test build has a higher baseline than the release build, but its
+/// growth is no larger.
 const GROWTH_KIB_MAX: u64 = 4 * 1024;
 /// New connections per second in a flood.
 const FLOOD_PER_SECOND: u32 = 600;
@@ -102,7 +102,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     let silent: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     admin_gets_through(&node, &admin);
 
-    // Now as many connections that send the first byte of a TLS handshake, and then nothing.
+    // Now open as many connections again, which send the first byte of a TLS handshake, and then nothing.
     let mut slow: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     for stream in &mut slow {
         // The node may have closed this connection already, to make room for a later one.
@@ -110,7 +110,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     }
     admin_gets_through(&node, &admin);
 
-    // Now callers without a certificate that finish the TLS handshake and then send nothing.
+    // Now add callers that have no certificate. They finish the TLS handshake and then send nothing.
     let tls = Intruder::stranger().tls();
     let strangers: Vec<_> = (0..200).filter_map(|_| shaken(connect(&node), tls.clone())).collect();
     assert!(strangers.len() > 100, "only {} got to the end of the handshake", strangers.len());
@@ -193,12 +193,12 @@ fn an_administrator_can_connect_during_a_flood_from_another_address() {
     let far = Relay::coming_from([127, 0, 0, 3].into(), &node.address);
     far.delay(50);
     let hello = client_hello();
-    // First connections that send nothing, then connections that begin a handshake and never finish it.
+    // Flood the node twice: first with connections that send nothing, then with connections that begin a handshake and never finish it.
     for greeting in [&[][..], &hello] {
         let over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| flood([127, 0, 0, 2].into(), &node.address, greeting, &over));
-            // Wait until the flood has taken all places for new connections.
+            // Wait until the flood has filled all of the node's slots for new connections.
             std::thread::sleep(Duration::from_secs(1));
             let asked: Vec<_> = (0..5).map(|_| admin.asks(&far.address)).collect();
             over.store(true, Ordering::Relaxed);
@@ -243,7 +243,7 @@ fn a_node_that_the_cluster_does_not_know_cannot_use_up_the_connections_of_member
         for _ in 0..100 {
             let channel = nobody.channel(&spawner, &node.address);
             // The authority signed this certificate, and the caller has sent a request. But the cluster does not know the caller, so the
-            // connection must not get a place for known callers.
+            // connection must not get one of the slots that are reserved for known callers.
             let refused = channel.admin_client().read(v1::ReadRequest::default()).await;
             assert_refused(refused, Code::Unauthenticated, &["is not a node of this cluster"]);
             kept.push(channel);

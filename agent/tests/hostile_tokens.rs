@@ -1,5 +1,5 @@
-//! Attacks with join tokens: wrong, used, guessed and replayed ones. The last attacks try to get another role than the token's, and send
-//! junk.
+//! Attacks with join tokens: wrong, used, guessed and replayed ones. Further attacks try to get a role that the token does not grant, or
+//! send malformed requests.
 
 mod common;
 
@@ -30,7 +30,7 @@ fn leader() -> Daemon {
     first
 }
 
-/// Splits a token before its secret. The first part contains the digest of the cluster's CA.
+/// Splits a token into its public part and its secret. The public part contains the digest of the cluster's CA.
 fn apart(token: &str) -> (&str, &str) {
     token.rsplit_once('-').expect("DISCO1-<digest>-<secret>")
 }
@@ -116,8 +116,8 @@ fn guess_for(token: &str, secret: &str) -> JoinToken {
 
 #[test]
 fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
-    // Number of connections. It is not higher than what the port accepts from one address without a certificate. Each connection has as
-    // many open requests as allowed.
+    // The number of connections stays within the node's limit for connections without a certificate from one address. Each connection has
+    // as many open requests as allowed.
     const CONNECTIONS: usize = 12;
     const GUESSES: usize = 4 * CONNECTIONS;
     let first = leader();
@@ -151,7 +151,7 @@ fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
             assert!(took >= Duration::from_millis(500), "{code:?} after {took:?}");
         }
     }
-    // The node checks ten guesses at once, and ten more in each second that has begun.
+    // The node checks ten guesses at once, and ten more per second. Round the elapsed time up to whole seconds.
     let most = 10 + (began.elapsed().as_secs() as usize + 1) * 10;
     assert!(heard >= 1 && heard <= most && unheard >= 1, "the node checked {heard} of {GUESSES} tokens in {:?}", began.elapsed());
     assert_eq!(first.picture(), before);
@@ -200,7 +200,8 @@ fn a_token_of_another_cluster_is_refused_before_the_secret_is_sent() {
     let (ours, theirs) = (leader(), leader());
     let (our_token, their_token) = (ours.token("manager"), theirs.token("manager"));
     let (ours_before, theirs_before) = (ours.picture(), theirs.picture());
-    // The second token has a secret that `theirs` accepts. If the node sent it, the token would be used up.
+    // `crossed` combines the CA digest of `ours` with a secret that `theirs` accepts. If the joining node sent this secret, `theirs` would
+    // use up its token, and the last assertion would fail.
     let crossed = format!("{}-{}", apart(&our_token).0, apart(&their_token).1);
     for token in [&our_token, &crossed] {
         let mut joiner = Daemon::join("lost", token, &[&theirs.address]);
@@ -270,7 +271,7 @@ fn a_worker_token_creates_no_voter_and_other_roles_have_no_token() {
     }
     let worker = Daemon::join("worker", &first.token("worker"), &[&first.address]);
     first.until("the worker is ready", |status| status.nodes.iter().any(|node| node.name == "worker" && node.state == "ready"));
-    // The worker is older than both managers and was ready before them. If its role allowed it, it would get the first free seat.
+    // The worker joined and was ready before m2 and m3. If its role allowed it, it would get the first free seat.
     let others: Vec<Daemon> = ["m2", "m3"].iter().map(|name| Daemon::join(name, &first.token("manager"), &[&first.address])).collect();
     let status = first.until("three voters", |status| status.voters.len() == 3);
     let found = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined");
@@ -326,7 +327,7 @@ fn junk_instead_of_a_join_request_is_refused_and_changes_nothing() {
             };
             assert_refused(outcome, Code::InvalidArgument, &[words]);
         }
-        // Bytes that are no valid message, complete and truncated, to each service.
+        // Send each gRPC service bytes that are not a valid message. Some of these messages are also truncated.
         for (path, body) in
             [("/disco.v1.Join/Join", &junk[..]), ("/disco.v1.Peer/Report", &junk[..700]), ("/disco.v1.Disco/Write", &[0, 0, 0, 9, 9])]
         {

@@ -1,4 +1,4 @@
-//! Tests the files with which people install Disco without Rust: the archives that `scripts/release` makes, and `install.sh`.
+//! Tests the files with which users install Disco without Rust: the archives that `scripts/release` makes, and `install.sh`.
 //!
 //! The programs in these archives are shell scripts, so that nothing has to be built. Everything else is as in a real release.
 
@@ -72,7 +72,8 @@ impl Machine {
         self.path("release").join(format!("disco-{}-linux-{ARCH}.tar.gz", env!("CARGO_PKG_VERSION")))
     }
 
-    /// `sh install.sh --to bin`. Root runs it without privileges, so that permissions count.
+    /// Returns the command `sh install.sh --to bin`. If the test runs as root, the command drops all capabilities, so that file permissions
+    /// apply to it.
     fn install(&self) -> Command {
         let mut command = Command::new(if effective_uid() == 0 { "setpriv" } else { "env" });
         if effective_uid() == 0 {
@@ -151,7 +152,7 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
 }
 
-/// Each case damages the release or the machine, and names the error that a person must see.
+/// Each case damages the release or the machine, and names the error that the user must see.
 #[test]
 fn a_refused_release_leaves_the_old_programs() {
     type Damage = fn(&Machine, &mut Command);
@@ -211,7 +212,7 @@ fn a_refused_release_leaves_the_old_programs() {
     }
 }
 
-/// Lets the command find only these programs, and the programs that it needs before it checks for these.
+/// Restricts the command's PATH to `tools`, plus the few programs that are needed before the installer checks for missing tools.
 fn only_tools(machine: &Machine, command: &mut Command, tools: &[&str]) {
     fs::create_dir(machine.path("tools")).unwrap();
     for tool in ["setpriv", "env", "dirname", "id", "uname"].iter().chain(tools) {
@@ -221,7 +222,7 @@ fn only_tools(machine: &Machine, command: &mut Command, tools: &[&str]) {
     command.env("PATH", machine.path("tools"));
 }
 
-/// Another user may have put programs into the folder in which a person pipes the installer into a shell.
+/// When the installer is piped into a shell, it must not trust the current folder, because another user may have put programs there.
 #[test]
 fn a_piped_installer_takes_nothing_from_the_current_folder() {
     let machine = Machine::new();

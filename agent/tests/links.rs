@@ -1,4 +1,4 @@
-//! Tests the links between nodes over real sockets and TLS. The tests take the place of the replicas.
+//! Tests the connections between nodes over real sockets and TLS. The test code sends and receives in place of each node's `Replica`.
 
 use agent::{
     drivers::{
@@ -219,7 +219,7 @@ async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (Soc
         let far = smol::net::TcpStream::connect(behind).await.expect("the target listens");
         let there = smol::io::copy(near.clone(), far.clone());
         let back = smol::io::copy(far, near);
-        // The test checks how the two ends notice the end of the connection.
+        // Ignore the result. The test only checks how the two nodes notice that the connection is closed.
         let _ = there.or(back).await;
     };
     (address, spawner.0.spawn(pass))
@@ -292,8 +292,8 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
             }
         };
         let reporting = async {
-            // The first connection goes to a seed, which may be any node. The second goes to a node that this node knows as a manager, and
-            // the third to a seed that is a manager.
+            // Report three times: to an unknown node that is not a manager, to a node that is already known as a manager, and to an unknown
+            // node that proves that it is a manager. Only the last two answers may be believed.
             let ways = [
                 ManagerAddress::unknown(address.clone()),
                 ManagerAddress::to(there.node, address.clone()),
@@ -474,7 +474,7 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
                 [line("web.1", &ours, "one"), line("web.2", &theirs, "two"), line("web.4", &ours, "three"), line("web.4", &ours, "four")];
             assert!(times[..4].is_sorted(), "{texts:#?} at {times:?}");
             // The time of a line is the time at which its node noticed that the log had grown, with a precision of a fifth of a second. So
-            // only lines of the same task are certainly in order.
+            // the order is guaranteed only within one task.
             let of_tasks = |texts: &[(String, String, String)]| {
                 let mut texts = texts.to_vec();
                 texts.sort_by_key(|(task, ..)| task.clone());

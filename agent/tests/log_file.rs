@@ -1,6 +1,7 @@
-//! Tests that a daemon's log file stays small, because no other program rotates it.
+//! Tests that a daemon keeps its log file small. The daemon must do this itself, because no other program rotates the file.
 //!
-//! Each process has only one stderr. So the tests start this program again, with `LOG_FILE_CHILD` set, and that process writes the log.
+//! The log goes to stderr, which all tests in one process share. So each test starts this program again as a child process, with
+//! `LOG_FILE_CHILD` set, and the child writes the log.
 
 use agent::{daemon::telemetry, model::limits::LOG_FILE_BYTES_MAX};
 use std::{

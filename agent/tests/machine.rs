@@ -1,7 +1,8 @@
 //! Tests a node that is installed as on a real machine, with Debian's own systemd and every control group controller.
 //!
-//! The machines of CI have neither of them, so `scripts/vm` emulates a machine that runs this program. While the emulated machine computes,
-//! its clock counts executed instructions, so the load on the real machine causes no timeouts.
+//! The CI machines have neither systemd nor these controllers, so `scripts/vm` runs this program in an emulated machine. While the emulated
+//! machine is busy, its clock advances with the number of executed instructions, not with real time. So load on the real machine causes no
+//! timeouts.
 
 mod common;
 
@@ -29,7 +30,8 @@ use std::{
 };
 
 const INSIDE: &str = "DISCO_INSIDE_VM";
-/// How many programs `starts_beside_threads` starts. If the child needs libc's lock, the first one hangs already.
+/// How many programs `starts_beside_threads` starts. This is plenty: if a forked child wrongly needs libc's lock, even the first start
+/// hangs.
 const STARTS: u32 = 100;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
@@ -65,7 +67,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Checks only twice a second, because each check is work for the emulator.
+/// Calls `look` until it returns a value. Polls only twice a second, because everything is slow in the emulator.
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + BOUND;
     loop {
@@ -118,7 +120,7 @@ impl Node {
              export function configure(cluster) {{ cluster.service('it', {service}); }}"
         );
         let put = v1::ModulesPut { files: [("cluster.js".to_owned(), cluster_js)].into() };
-        // The cluster ignores a write with a number that it knows already.
+        // Use a new sequence number each time, because the cluster ignores a write whose number it has already seen.
         static SEQUENCE: AtomicU64 = AtomicU64::new(1);
         let write = v1::WriteRequest { client: 7, sequence: SEQUENCE.fetch_add(1, Ordering::Relaxed), op: Some(Op::ModulesPut(put)) };
         ask(Path::new(self.socket), async |mut disco| disco.write(write).await).expect("the leader accepts the request");
@@ -176,7 +178,7 @@ fn goes_on(task: u32) {
 fn a_task_over_its_memory_limit() {
     // tail keeps what it reads until a line ends, and /dev/zero has no line ends. So its memory grows without limit.
     INSTALLED.declare("{ command: ['tail', '/dev/zero'], memory: '16MiB', restart: { policy: 'never' } }");
-    // This is an update of the service, and it stops at a task that does not stay up.
+    // The new declaration starts a rolling update of the service. The update stops when the new task is killed, and reports the reason.
     until("the task is killed for its memory", || {
         let service = INSTALLED.status()?.services.into_iter().next()?;
         service.roll_problem.contains("killed: it needed more memory than its limit of 16 MiB").then_some(())
@@ -219,7 +221,7 @@ fn a_hostile_task() {
             "root could not do this either: {word}\n{root}"
         );
     }
-    // The emulated machine has no network, so look at the rule that keeps tasks from the metadata service of a cloud.
+    // The emulated machine has no network, so only check for the routing rule that blocks tasks' access to a cloud's metadata service.
     let rules = run("ip rule");
     assert!(rules.lines().any(|rule| rule.contains("169.254.169.254") && rule.contains("uidrange 70000-99999")), "{rules}");
     run("chmod 755 /run/hostile");
@@ -245,7 +247,7 @@ fn starts_beside_threads() {
         terminal: false,
         apart: None,
     };
-    // A child that waits for the lock never ends, so another thread waits for the children.
+    // A child that waits for the lock hangs for ever. So start the children in another thread, and let this thread enforce a time limit.
     let (done, all_started) = mpsc::channel();
     thread::spawn(move || {
         let null = File::open("/dev/null").expect("/dev/null exists");

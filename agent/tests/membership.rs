@@ -1,4 +1,5 @@
-//! Tests with real daemons whose roles change: by hand, because nodes are lost or removed, and because they stop and return.
+//! Tests with real daemons whose roles change. Roles change when an administrator asks for it, when nodes are lost or removed, and when
+//! nodes stop and restart.
 
 mod common;
 
@@ -51,7 +52,7 @@ fn a_manual_promotion_or_demotion_is_a_swap_or_is_refused() {
     let keyring = others[2].data().join("keyring");
     common::until("the demoted node has no keyring", common::BOUND, || (!keyring.exists()).then_some(()));
 
-    // A node that joined with a worker's token becomes a manager only by hand.
+    // A node that joined with a worker's token becomes a manager only if an administrator promotes it.
     first.write(prefer("n5", "manager")).expect("a manager gives up its seat");
     first.until("n5 votes", |status| status.voters.len() == 3 && managers(status).contains(&"n5"));
     first.write(prefer("n5", "worker")).expect("another node takes the seat");
@@ -255,7 +256,7 @@ fn the_leader_can_be_removed_and_a_new_node_takes_its_old_address() {
     nodes[0].until("three managers", |status| status.voters.len() == 3);
     nodes[0].set("k", "v").expect("the leader answers");
     let token = nodes[0].token("manager");
-    // The leader transfers its leadership first and refuses the request. So repeat the request, as `disco` does.
+    // When asked to remove itself, the leader transfers its leadership and refuses the request. So repeat the request, as `disco` does.
     let remove = || nodes[1].write(Op::NodeRemove(v1::NodeRemove { node: "n1".into() })).ok();
     until("the cluster accepts the removal", BOUND, remove);
     nodes[1].until("the old leader is removed", |status| status.nodes.len() == 2 && status.leader.is_some());
@@ -287,7 +288,8 @@ fn the_leader_is_removed_again_and_again_until_one_node_is_left() {
         });
         let leader = status.nodes.iter().find(|n| Some(&n.id) == status.leader.as_ref()).expect("the leader is listed");
         left.retain(|node| node.address != leader.address);
-        // Of two nodes only one votes. The other must get a vote before it can take over.
+        // In a cluster of two nodes, only the leader votes. The other node must become a voter before it can take over, so repeat the
+        // request.
         until("the cluster accepts the removal", BOUND, || remove(left[0], &leader.id).ok());
         left[0].until("the old leader is removed", |status| status.nodes.len() == left.len() && status.leader.is_some());
     }
@@ -307,7 +309,8 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
         let term = nodes[0].member().term;
         let place = ["n1", "n2", "n3"].iter().position(|name| *name == old).expect("the leader is one of these nodes");
         assert_eq!(nodes[place].stop().code(), Some(0), "{}", nodes[place].log());
-        // The leader transferred its leadership before it ended. So its successor was elected in the next term, without a timeout.
+        // The leader transferred its leadership before it ended. So its successor was elected in the very next term, without waiting for an
+        // election timeout.
         let next = &nodes[(place + 1) % 3];
         let successors: Vec<v1::Member> = nodes.iter().enumerate().filter(|(n, _)| *n != place).map(|(_, node)| node.member()).collect();
         assert!(successors.iter().all(|member| member.term == term + 1), "{old} stopped in term {term}: {successors:?}");

@@ -1,4 +1,4 @@
-//! Tests with real daemons that start from nothing: one creates a cluster, others join it.
+//! Tests with real daemons that start with empty data directories: one creates a cluster, others join it.
 
 mod common;
 

@@ -1,4 +1,4 @@
-//! Tests with real daemons that can call others, but cannot be called.
+//! Tests real daemons that can open connections to other nodes, but that other nodes cannot connect to ("cannot be called").
 
 mod common;
 
@@ -72,7 +72,8 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
     }
     first.until("n2 is still unreachable", |status| named(status, "n2").state == "unreachable");
 
-    // The key of a node that can be called is not enough to get the requests for that node.
+    // Only a node that cannot be called may fetch its requests over its own connection (callbacks). n3 can be called, so a client with n3's
+    // key must not get the requests for n3 in this way.
     let key = others[0].node_certificate();
     let offer = async |spawner| first.channel(spawner, Some(&key)).peer_client().callbacks(v1::Done {}).await.err();
     until("n3 is refused", BOUND, || common::block_on(offer).filter(|refused| refused.message().contains("needs no callbacks")));
@@ -92,7 +93,8 @@ fn node_name_in(socket: &std::path::Path, task: &str) -> Result<String, tonic::S
     })
 }
 
-/// `db` answers on n2 only. The program of `caller` ends when it has heard that answer.
+/// A cluster.js with two linked services. `db` answers on n2 only. The program of `caller` connects to `db` repeatedly, and ends when it
+/// receives the answer from n2.
 const LINKED: &str = r#"export async function init() {
     return new Cluster({ name: 'test', provider: await LocalProvider.init({ name: 'l' }) });
 }
@@ -161,7 +163,7 @@ fn a_manager_that_can_no_longer_be_called_gives_its_seat_to_another_node() {
     relay.delay(3_600_000);
     let status = second.until("n4 has the seat", |status| votes(status, "n4") && status.voters.len() == 3 && !votes(status, "n3"));
     assert_eq!(named(&status, "n3").state, "unreachable");
-    // The leader's answer to a report tells n3 that it has no seat.
+    // n3 still sends reports to the leader. From the leader's answer, n3 learns that it has lost its seat, and deletes the cluster's keys.
     let keyring = third.data().join("keyring");
     until("n3 has no keys", BOUND, || (!keyring.exists()).then_some(()));
     second.until("n3 has no seat", |status| named(status, "n3").member == 0);
@@ -190,7 +192,8 @@ fn managers_that_all_have_new_addresses_find_each_other_with_their_seeds() {
     for node in &mut nodes {
         node.stop();
     }
-    // Only one address is known to all. The nodes must learn the other addresses from each other.
+    // Each node gets a new address, but all nodes know only the new address of the first node. The nodes must learn the other addresses
+    // from each other.
     let seed = address();
     for (number, node) in nodes.iter_mut().enumerate() {
         let new = if number == 0 { seed.clone() } else { address() };

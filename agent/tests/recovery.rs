@@ -1,5 +1,5 @@
-//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers.
-//! Also tests data folders that are old copies, or that two machines use.
+//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers. Also tests data
+//! folders that are old copies, and data folders that two machines use at the same time.
 
 mod common;
 
@@ -40,7 +40,8 @@ fn a_learner_can_continue_without_the_only_voter() {
     let learner = Daemon::join("n2", &voter.token("manager"), &[&voter.address]);
     let status = voter.until("a voter and a learner", |status| status.voters.len() == 1 && status.learners.len() == 1);
     voter.set("k", "v").expect("the leader answers");
-    // Read the learner's own copy. Any other read would be answered by the voter, which needs no learner for its majority.
+    // Read the learner's own copy. A normal read would not prove that the learner has the key: the voter answers that read, and commits
+    // writes without waiting for the learner.
     until("the learner has the key", BOUND, || (own_value(&learner, "k").as_deref() == Some(b"v")).then_some(()));
     let lost = id_of(&status, "n1");
     voter.kill();
@@ -182,7 +183,8 @@ fn old_and_copied_data_folders_lose_no_write_and_are_named() {
     assert_eq!(stale_status(&copy).leader, None);
     copy.kill();
 
-    // The only voter does not lead with old data, and the advice in its answer keeps the write.
+    // The only voter must refuse to lead with old data. Its refusal recommends `disco recover`. Following that advice must preserve the key
+    // `late`, which the old data lacks.
     restore(&mut voter);
     until("the refusal names the way out", BOUND, || voter.set("k", "v").err().filter(|status| status.message().contains("disco recover")));
     voter.kill();

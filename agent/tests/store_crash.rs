@@ -47,7 +47,8 @@ fn entry(number: u64) -> Vec<u8> {
     bytes
 }
 
-/// The number of the last batch in a store. Checks that the store holds exactly what all batches up to this one leave behind.
+/// Returns the number of the last batch in a store. Checks that the store's content is exactly the result of writing all batches up to that
+/// number.
 fn last_batch(restored: &Restored) -> u64 {
     let Some(hard_state) = &restored.hard_state else {
         assert_eq!(*restored, Restored::default(), "a store without hard state holds nothing");
@@ -115,7 +116,7 @@ impl Writer {
         Writer { process, lines }
     }
 
-    /// The next message of the writer. `None` after its end.
+    /// Returns the writer's next message, or `None` if the writer has ended.
     fn next(&mut self) -> Option<Said> {
         let mut line = String::new();
         loop {
@@ -223,13 +224,14 @@ fn a_new_store_does_not_replace_one_with_data() {
     let error = Store::open(&path, Expect::New).expect_err("a store with data must not be replaced");
     assert!(matches!(error, StoreError::Unexpected { .. }), "{error}");
     assert_eq!(fs::read(&path).expect("readable"), before);
-    // A first start that was killed before the node had an identity may leave an empty store, or half of one. Both count as no store.
+    // A first start that was killed before the node had an identity may leave an empty store, or half of one. In both cases, a new store
+    // may replace the file.
     let (_folder, path) = filled(0);
     fs::write(path.with_extension("new"), b"half").expect("writable");
     assert_eq!(last_batch(&Store::open(&path, Expect::New).expect("an empty store may be replaced").load()), 0);
 }
 
-/// Two stores: one of a killed process, which redb has to repair, and one that was closed properly.
+/// Returns two stores. The writer of the first store was killed, so redb has to repair that store. The second store was closed properly.
 fn unclean_and_clean() -> Vec<(tempfile::TempDir, PathBuf)> {
     let unclean = filled(0);
     let mut writer = Writer::start(&unclean.1, None);
@@ -260,8 +262,9 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
             match Store::open(&copy, Expect::Existing) {
                 Ok(mut store) => {
                     let last = last_batch(&store.load());
-                    // The other bits of byte 9 say how to choose between the two commits. If the kill came after a commit was written, but
-                    // before it was marked as the newest, they can select that commit. It is complete, but was not acknowledged.
+                    // The other bits of byte 9 say how to choose between the two commits. The kill may have come after a commit was
+                    // written, but before the commit was marked as the newest. Damage to these bits can then select that commit, which is
+                    // complete but was never acknowledged.
                     let brought_forward = position == 9 && last == true_last + 1;
                     assert!(last == true_last || brought_forward, "byte {position}: {last} instead of {true_last}");
                     unharmed += 1;

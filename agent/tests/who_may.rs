@@ -1,4 +1,4 @@
-//! Tests access rights: every kind of caller calls every method of the port, with real certificates.
+//! Tests access rights: every kind of caller calls every method that a node serves on its network port, with real certificates.
 
 mod common;
 
@@ -145,7 +145,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     }
 }
 
-/// The answer in the words of the table. Callers without a certificate share a limit per second, so they may have to wait.
+/// Calls the method, and returns the answer as `TABLE` writes it. Callers without a certificate share a rate limit, so this function waits
+/// and retries if the limit is reached.
 async fn told(method: &str, channel: &Channel) -> String {
     loop {
         let Err(status) = call(method, channel).await else { return "yes".into() };
@@ -163,7 +164,7 @@ async fn told(method: &str, channel: &Channel) -> String {
     }
 }
 
-/// Starts the cluster, and makes a caller for each column except the last one, the control socket.
+/// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which is the control socket.
 fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let leader = Daemon::originate();
     leader.until("the node leads", |status| status.leader.is_some());

@@ -1,9 +1,9 @@
 //! `disco`: the command-line program with which people run a cluster.
 //!
-//! A command goes through these folders: `args` parses the command line into a `Command`, `folder` finds out which cluster is
-//! meant, `cluster` asks it, and `render` shows the answer. What `disco` must remember between commands is in the project
-//! folder's `.disco/`. `bootstrap`, `destroy` and a `plan` before the first bootstrap also run the folder's client.js, in a
-//! child process (`script`).
+//! A command goes through these folders: `args` parses the command line into a `Command`, `folder` finds out which cluster is meant,
+//! `cluster` sends the requests, and `render` shows the answer. `disco` stores its state between commands in the project folder's
+//! `.disco/`. `bootstrap`, `destroy` and a `plan` before the first bootstrap also run the folder's client.js, in a child process
+//! (`script`).
 
 mod args;
 mod cluster;

@@ -1,4 +1,5 @@
-//! Tests `disco bootstrap` and the commands after it as a user runs them: with real programs, processes and folders.
+//! Tests `disco bootstrap` and the commands that usually follow it. The tests run them as a user would, with real programs, processes and
+//! folders.
 //!
 //! The tests use `disco` and `discod` of this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and so its own
 //! cluster and loopback addresses. Even a failed test leaves no process behind.
@@ -14,10 +15,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step, on a machine that is ten times slower than an idle one.
 const LONG: Duration = Duration::from_secs(300);
 
-/// A folder as `disco init` writes it.
+/// Creates a project folder with `disco init`.
 fn project() -> Cluster {
     let programs = Path::new(env!("CARGO_BIN_EXE_disco")).parent().expect("the program is in a folder");
     assert!(programs.join("discod").exists(), "there is no discod beside disco: `cargo build -p agent` makes it");
@@ -58,7 +59,7 @@ fn files(project: &Cluster) -> Vec<String> {
     names
 }
 
-/// Processes whose program lies in the folder.
+/// Returns the ids of the processes whose executable is inside this folder.
 fn processes_in(folder: &Path) -> Vec<u32> {
     let running = fs::read_dir("/proc").expect("/proc exists").flatten();
     let pids = running.filter_map(|e| e.file_name().to_str()?.parse().ok());
@@ -179,7 +180,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
     let seen = status(&project);
     assert_eq!(seen["nodes"].as_array().map(Vec::len), Some(1), "{seen}");
     assert_eq!(ok(&project, "kv get a/b"), "hello\n");
-    // The leader's script executor ends when it has nothing to do.
+    // The leader runs cluster.js in a second process, which ends when it is idle. After that, only the daemon is left.
     eventually("one process is left", || processes_in(&project.dir()).len() == 1);
 
     ok(&project, "destroy --yes");

@@ -1,4 +1,5 @@
-//! Tests how a folder gets access to a cluster that another folder created, also after the certificate authority was replaced.
+//! Tests how a second project folder gets access to a cluster that another folder created. Also tests how the second folder gets access
+//! again after the certificate authority (CA) was replaced.
 
 mod common;
 
@@ -40,7 +41,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     assert!(elsewhere(&there, &["kv", "set", "from", "colleague"]).status.success());
     assert_eq!(project.ok(&["kv", "get", "from"]), "colleague\n");
 
-    // This folder has no record of the cluster's machines. `disco` must not conclude that there are none.
+    // The colleague's folder has no record of the cluster's machines. `disco` must not conclude from this that the cluster has no machines.
     for file in ["client.js", "cluster.js", "server.js"] {
         fs::copy(project.path().join(file), there.join(file)).expect("this test made the folder");
     }
@@ -63,7 +64,8 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     assert!(elsewhere(&there, &["kv", "get", "from"]).status.success());
     assert_eq!(key(), before, "the same administrator");
 
-    // Over a node's control socket, `disco ca issue` needs no certificate. It refuses a folder that belongs to another cluster.
+    // Over a node's control socket, `disco ca issue` needs no certificate. The command refuses a target folder that belongs to another
+    // cluster.
     let socket = project.path().join(".disco/instances/i-2/data/control.sock");
     let third = colleague.path().join("third");
     let by_socket = Command::new(DISCO).args(["ca", "issue"]).arg(&third).arg("--socket").arg(&socket).output().expect("disco starts");
@@ -79,7 +81,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// For each administrator: the name, who issued the certificate, and whether it is this folder's.
+/// Returns three values for each administrator: the name, who issued the certificate, and whether this folder uses that certificate.
 fn admins(project: &Project) -> Vec<(String, String, bool)> {
     let listed: serde_json::Value = serde_json::from_str(&project.ok(&["ca", "ls", "--json"])).expect("the output is JSON");
     let text = |value: &serde_json::Value| value.as_str().expect("the value is a string").to_owned();

@@ -10,7 +10,8 @@ use std::{fs, time::Duration};
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// The image has only busybox. The server is process 1 of its container, and ignores SIGTERM.
+/// The image has only busybox. Its web server runs as process 1 of the container and ignores SIGTERM, so the services are stopped with
+/// SIGKILL.
 const COMPOSE: &str = r#"
 name: shop
 services:
@@ -48,7 +49,7 @@ fn a_compose_file_runs_without_changes() {
     let written = fs::read_to_string(project.path().join("cluster.js")).expect("it was just written");
     assert!(written.contains("import shop from \"./compose.yaml\";") && written.contains("  cluster.stack(shop);\n"), "{written}");
 
-    // The cluster does not have the image yet, so it starts without the stack.
+    // The cluster does not have the image yet, so bootstrap it without the services of the Compose file.
     project.write("cluster.js", &written.replace("  cluster.stack(shop);\n", ""));
     project.ok(&["bootstrap", "--yes"]);
     let folder = tempfile::tempdir().expect("a temporary folder");

@@ -13,7 +13,7 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(15);
 
-/// A project with one node. `configure`: the statements in the function configure() of its cluster.js.
+/// Creates a project folder for a cluster of one node. `configure` is the body of the function `configure()` in its cluster.js.
 fn alone(configure: &str) -> Project {
     let project = Project::new();
     project.write(
@@ -44,7 +44,8 @@ fn json(project: &Project, args: &[&str]) -> Value {
     serde_json::from_str(&project.ok(args)).expect("the output is JSON")
 }
 
-/// The service `tick`: desired copies, running copies, and whether the number was set by hand.
+/// Returns the state of the service `tick`: the desired number of tasks, the number of running tasks, and whether a user has scaled it
+/// manually.
 fn tick_is(project: &Project) -> (u64, u64, bool) {
     let service = json(project, &["service", "inspect", "tick", "--json"]);
     let number = |name: &str| service[name].as_u64().expect("a number");
@@ -331,7 +332,7 @@ fn a_secret_reaches_the_service_that_names_it_and_no_screen() {
         let begun = json(&project, &["service", "inspect", "app", "--json"])["roll"] == "done";
         begun && exec.stdin(Stdio::null()).output().is_ok_and(|output| output.stdout == value.as_bytes())
     };
-    // `disco` removes one line end.
+    // `disco secret set` removes only one newline from the end of the value.
     set("hunter2\n\n");
     wait_until(SOON, "a task with the secret", || has("hunter2\n"), || project.tell());
     let shown = answer(&project, "secret set db", "hunter3");

@@ -1,4 +1,5 @@
-//! Tests that a task can call other services as soon as it starts: the first command of each test task calls them, and does not try again.
+//! Tests that a task can call other services as soon as it starts. Each task in this test calls another service with its very first
+//! command, and does not retry.
 //! The nodes run containers, so the test needs root.
 
 mod common;
@@ -12,7 +13,8 @@ use std::{fs, time::Duration};
 const SOON: Duration = Duration::from_secs(20);
 const COPIES: usize = 10;
 
-/// Each copy calls `page` once, and tells the result in its log. `boxed` runs in containers, `plain` on the nodes themselves.
+/// Each task of `boxed` and `plain` calls the service `page` once, and writes the result to its log. The tasks of `boxed` run in
+/// containers. The tasks of `plain` run directly on the nodes.
 const SERVICES: &str = r#"
   const stop = { signal: "SIGKILL" };
   cluster.service("page", { image: "app", stop, ports: [80], health: { tcp: 80 } });
@@ -29,7 +31,7 @@ export function configure(cluster) {{ {services} }}\n"
     )
 }
 
-/// Waits until each copy has called this many times. Each call must have reached the page.
+/// Waits until each task of `boxed` and `plain` has called `page` this many times. Each call must have reached the page.
 fn all_reach(project: &Project, times: usize) {
     for service in ["boxed", "plain"] {
         let said = || project.ok(&["logs", service]);
@@ -45,7 +47,7 @@ fn all_reach(project: &Project, times: usize) {
     }
 }
 
-/// The processes `discod links` of all nodes.
+/// Returns the `discod links` processes of all nodes. These processes forward the connections between services.
 fn carriers(project: &Project) -> Vec<u32> {
     let is_carrier =
         |pid: &u32| fs::read_to_string(format!("/proc/{pid}/cmdline")).is_ok_and(|line| line.split('\0').nth(1) == Some("links"));
@@ -63,7 +65,8 @@ fn a_task_reaches_its_services_with_its_first_call() {
     project.ok(&["apply", "--yes"]);
     all_reach(&project, 1);
 
-    // The tasks start again while no process carries their links.
+    // Kill the tasks together with the `discod links` processes. So the tasks restart at a moment when no process forwards their
+    // connections.
     let carriers = carriers(&project);
     assert_eq!(carriers.len(), 3, "each node has callers");
     let callers = ["boxed", "plain"].into_iter().flat_map(|service| project.task_pids(service).into_values());

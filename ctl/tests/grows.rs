@@ -1,4 +1,5 @@
-//! Tests that `disco scale` alone brings a cluster of real processes from one node to five and back, although nodes are killed meanwhile.
+//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink it again. No other command must be
+//! needed, even if nodes are killed meanwhile.
 
 mod common;
 
@@ -28,7 +29,7 @@ export async function bootstrap(cluster) {
 const CONFIGURE_JS: &str = "
 export function configure(cluster) { cluster.service('calm', { command: ['sleep', '1000000'], replicas: 'every-node' }); }";
 
-/// Waits until there are exactly this many nodes, all are ready managers with a running instance, and there are no problems.
+/// Waits until the cluster has exactly this many nodes and reports no problems. Each node must be a ready manager with a running instance.
 fn until_it_is(project: &Project, nodes: usize) {
     let is = || {
         let Some(status) = project.status() else { return false };
@@ -58,7 +59,8 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
         let began = Instant::now();
         let mut scale = project.command(&["scale", &nodes.to_string()]);
         let scale = scale.stderr(Stdio::piped()).spawn().expect("disco starts");
-        // Kill random nodes while the cluster changes its size. The others must still be a majority, so wait until three nodes vote.
+        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a majority, so wait until three nodes
+        // vote.
         for _ in 0..deaths {
             let three_vote = || project.status().is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3));
             wait_until(SOON, "three that vote", three_vote, || project.tell());
@@ -98,7 +100,7 @@ impl Drop for ByHand {
 
 #[test]
 fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
-    /// Number of checks. All checks together take long enough for the leader to plan several times.
+    /// How many times the test checks that all instances still run. The checks take long enough for the leader to plan several times.
     const LOOKS: usize = 10;
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);

@@ -1,5 +1,5 @@
-//! Tests the certificates of public names on real nodes. Pebble issues them, which behaves as Let's Encrypt does. Needs `pebble`, `ip` and
-//! `unshare`.
+//! Tests how real nodes get TLS certificates for the domain names of public services. The certificates come from Pebble, a test server that
+//! behaves like Let's Encrypt. Needs `pebble`, `ip` and `unshare`.
 
 mod common;
 #[path = "../../agent/tests/certificates/pebble.rs"]
@@ -48,7 +48,7 @@ fn issuer_of(pebble: &Pebble) -> String {
     issuer.expect("pebble has answered")
 }
 
-/// What a browser shows that trusts only `issuer`: the address after all redirects, and the page.
+/// Fetches `url` like a browser that trusts only `issuer`. Returns the URL after all redirects, and the page.
 fn browse(issuer: &str, url: &str) -> Result<(String, String), ureq::Error> {
     let root = Certificate::from_pem(issuer.as_bytes())?;
     let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[root])).build();
@@ -57,7 +57,7 @@ fn browse(issuer: &str, url: &str) -> Result<(String, String), ureq::Error> {
     Ok((page.get_uri().to_string(), page.body_mut().read_to_string()?))
 }
 
-/// The certificates of these names that are valid.
+/// Counts the cluster's certificates that are valid and have no problem.
 fn valid(project: &Project) -> usize {
     let certificates = project.status().and_then(|status| status["certificates"].as_array().cloned()).unwrap_or_default();
     certificates.iter().filter(|certificate| certificate["state"] == "valid" && certificate["problem"] == Value::Null).count()
@@ -76,7 +76,7 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "the first name has a certificate", || valid(&project) == 1, || project.tell());
 
-    // Several nodes share this machine, so most of them have other ports than usual.
+    // Several nodes share this machine, so most of them cannot use the usual ports 80 and 443.
     let shows_page = |url: &str| match browse(&issuer, url) {
         Ok((address, page)) => address.starts_with("https://n0.example.org") && page.contains("hello from hello."),
         Err(_) => false,
@@ -95,7 +95,7 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     assert_eq!(status["public"]["addresses"][0]["address"], "https://n0.example.org");
     assert!(project.ok(&["events"]).contains("certificate.ready"));
 
-    // Each leader orders some certificates, and ends during the next ones.
+    // Let each leader get some certificates, then kill it while it orders the next ones.
     declare(&project, &pebble, &names);
     let mut applying = project.spawn(&["apply", "--yes"]);
     for issued in [3, 7, 11] {
@@ -114,8 +114,8 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Pebble's certificates live for 40 s here. One name is proved by DNS records, which the functions in cluster.js set, and one has a
-/// certificate that a person has bought.
+/// In this test, Pebble's certificates are valid for only 40 s. For the wildcard name, the cluster proves its ownership with DNS records,
+/// which the functions in cluster.js set. For `own.example.org`, the user provides the certificate.
 #[test]
 fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
     const LIFE_SECS: u64 = 40;
@@ -168,7 +168,7 @@ fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
         Ok((_, page)) => page.contains("hello from hello-") || page.contains("hello from own."),
         Err(_) => false,
     };
-    // The names are sorted: `*.any`, `own`, `short`.
+    // The status lists the certificates in the order of their names: `*.any`, `own`, `short`.
     let first = until_ms();
     let are_renewed = || until_ms().iter().zip(&first).filter(|(now, before)| now > before).count() == 2;
     wait_until(Duration::from_secs(LIFE_SECS * 2), "both certificates are renewed", are_renewed, || project.tell() + &pebble.log());

@@ -1,4 +1,5 @@
-//! Tests machines that start from an image with the files of `disco init --image`, and with nothing else.
+//! Tests machines that all boot from the same machine image. The image contains only the files that `disco init --image` writes, and the
+//! machines get no other configuration.
 
 mod common;
 
@@ -96,7 +97,8 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     let whole = |status: &Value| status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3) && count(status, "state", "ready") == 3;
     wait_until(SOON, "one cluster of three", || seen(&whole).is_some(), all_logs);
 
-    // All machines joined with the image's token, which is for workers. So the others must be promoted by hand.
+    // All machines joined with the image's token, which is for workers. So the nodes other than the leader must be promoted to managers
+    // manually.
     let leader = &machines[seen(&whole).expect("the status was read above")];
     let others: Vec<String> = leader.status().expect("the leader answers")["nodes"]
         .as_array()
@@ -113,7 +115,8 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     wait_until(SOON, "three managers", || seen(&|status| count(status, "role", "manager") == 3).is_some(), all_logs);
     assert!(machines.iter().all(|machine| machine.disco(&["kv", "set", "k", "v"]).status.success()), "each node must accept writes");
 
-    // No provider can make a fourth machine here, so `disco scale` waits. This command ends when another command changes the number.
+    // This cluster has no provider that could launch more machines, so `disco scale 5` keeps waiting. It must end with an error when a
+    // second `disco scale` changes the desired number of nodes.
     let wants = |nodes: u64| seen(&|status| status["cluster"]["nodes"] == nodes).is_some();
     let waiting = leader.command(&["scale", "5"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("disco starts");
     wait_until(SOON, "five to be wanted", || wants(5), all_logs);

@@ -1,4 +1,4 @@
-//! Tests that an update ends as declared if the leader or `disco apply` itself is killed meanwhile.
+//! Tests that the update of a service completes even if the leader or `disco apply` itself is killed during the update.
 
 mod common;
 
@@ -21,7 +21,7 @@ fn declare(project: &Project, word: &str) {
     );
 }
 
-/// Whether exactly three tasks run, all of them of the service's newest version, and this version prints `word`.
+/// Returns whether the update is complete: the service's newest version prints `word`, and exactly three tasks of that version run.
 fn all_say(project: &Project, word: &str) -> bool {
     let Some(status) = project.status() else { return false };
     let service = &status["services"][0];
@@ -51,8 +51,8 @@ fn an_apply_succeeds_although_the_leader_dies() {
         let words = text(&output.stderr);
         assert!(output.status.success(), "round {round}, killed after {moment:?}: {words}\n{}", project.tell());
         assert!(all_say(&project, &word), "round {round}, killed after {moment:?}: {words}\n{}", project.tell());
-        // The status counts a dead node as ready for some seconds, so also wait for its new process. Otherwise the next round would leave
-        // only one of three managers.
+        // The status still shows a dead node as ready for some seconds, so also wait until the node has a new process. Otherwise the next
+        // round could kill a second manager while the first is still down.
         let is_back = || project.pid(&leader).is_some_and(|now| now != pid) && project.ready_managers() == 3;
         wait_until(SOON, "three managers again", is_back, || project.tell());
         println!("round {round}: leader killed after {moment:?}, applied after {:.2?}", began.elapsed());

@@ -1,5 +1,5 @@
-//! Kills everything on a node at the same moment, or cuts the node off, and measures how long its services cannot be called. The nodes run
-//! containers, so the test needs root.
+//! Measures how long services are unreachable after a node fails. The test first kills all processes of a node at once, and later cuts a
+//! node off from the network. The nodes run containers, so the test needs root.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -12,13 +12,14 @@ use std::{fs, process::Command, time::Duration};
 const SOON: Duration = Duration::from_secs(20);
 /// For how many seconds new connections to a service may fail. The service `two` has two copies, `one` has only one.
 const PROMISED: [(&str, f64); 2] = [("two", 3.0), ("one", 15.0)];
-/// Seconds until the connections to a silent node are reset.
+/// The number of seconds within which connections to an unresponsive node must be reset.
 const RESET_WITHIN: f64 = 16.0;
-/// A busy machine may need this many times as long. The measured times are printed.
+/// The test multiplies the times in `PROMISED` by this factor, because a busy machine is slower. It also prints the measured times.
 const SLOWER: f64 = 4.0;
 
-/// `caller` notes each call of the two services with its time. The time is that since the start of the machine, because busybox has no
-/// other exact clock. It also keeps an idle connection to `one`, and notes when that ends.
+/// The service `caller` calls the services `one` and `two` in a loop, and writes the time of each call to a file. It uses the machine's
+/// uptime, because busybox has no other precise clock. `caller` also keeps an idle connection to `one`, and records when this connection
+/// ends.
 const SERVICES: &str = r#"
   const server = { image: "app", stop: { signal: "SIGKILL" }, health: { grace: "100ms" }, place: { avoid: ["caller"] } };
   cluster.service("two", { ...server, replicas: 2 });
@@ -48,19 +49,19 @@ fn calls(project: &Project, service: &str) -> Vec<f64> {
     times(project.tasks("caller").pop().map_or(0, |task| task.pid), service)
 }
 
-/// The times in a file of the process `caller`.
+/// Reads the timestamps from a file in the container of the process `caller`.
 fn times(caller: u32, file: &str) -> Vec<f64> {
     let text = fs::read_to_string(format!("/proc/{caller}/root/{file}")).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
 }
 
-/// The most seconds between two successful calls of the service, of which the second one is after `since`.
+/// Returns the longest gap between two successful calls of the service, in seconds. Only gaps that end after `since` are considered.
 fn longest_gap(caller: u32, service: &str, since: f64) -> f64 {
     times(caller, service).windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max)
 }
 
-/// Waits until the caller has a node of its own, and the copies of the other services run on two others. Starting services again lets the
-/// cluster choose new places.
+/// Waits until the task of `caller` is alone on its node, and the tasks of `one` and `two` run on the other two nodes. As long as this is
+/// not so, the function restarts `one` and `two`, so that the cluster places their tasks again.
 fn spread(project: &Project) {
     let node = |service: &str| project.tasks(service).first().map(|task| task.node.clone());
     let is_spread = || {
@@ -97,7 +98,7 @@ fn services_are_soon_back_after_their_node_was_killed() {
         let caller = project.tasks("caller")[0].pid;
         let program = project.instance_at(&address).join("discod");
         let away = program.with_extension("away");
-        // Without its program, the node stays dead until the end of the round.
+        // Rename the node's `discod` executable, so that the cluster cannot restart the node until the end of the round.
         fs::rename(&program, &away).expect("the instance has its own program");
         let killed = now();
         kill_together(&project.processes_of(&address));
@@ -108,7 +109,8 @@ fn services_are_soon_back_after_their_node_was_killed() {
             println!("killed node: `{service}` was not reached for {longest:.2} s");
             assert!(longest < promised * SLOWER, "`{service}` was not reached for {longest} s");
         }
-        // Successes in between must not hide that every other connection still goes to the dead node.
+        // The gaps between successful calls would also be short if every second connection still went to the dead node. So also check when
+        // the last call failed.
         let last_failure = calls(&project, "two.failed").last().map_or(0.0, |last| (last - killed).max(0.0));
         println!("killed node: connections to `two` failed for {last_failure:.2} s");
         assert!(last_failure < PROMISED[0].1, "a connection to `two` failed {last_failure} s after the kill");
@@ -119,7 +121,8 @@ fn services_are_soon_back_after_their_node_was_killed() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Unlike a killed node, one whose cable is pulled refuses nothing. So other nodes notice it only by their time limits.
+/// Tests a node that is cut off from the network. A killed node refuses connections at once, but this node does not answer at all. So the
+/// other nodes notice the failure only through timeouts.
 fn a_silent_node_costs_no_new_connection(project: &Project) {
     spread(project);
     let address = project.tasks("one")[0].address.clone();
@@ -144,7 +147,8 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     project.wait_for_managers(3, SOON);
 }
 
-/// While this value exists, no packet reaches the node, and its processes are stopped, so that they send none either.
+/// Simulates a pulled network cable while this value exists. A firewall rule drops all packets to the node. The node's processes are
+/// stopped, so the node sends no packets either.
 struct PulledCable {
     table: String,
     processes: Vec<u32>,
@@ -159,7 +163,7 @@ impl PulledCable {
         cable
     }
 
-    /// A process that has ended since is no reason to fail.
+    /// Sends a signal to the node's processes. Ignores errors, because some of the processes may have ended.
     fn signal(&self, name: &str) {
         let _ = Command::new("sh").args(["-c", "kill $0 $@", name]).args(self.processes.iter().map(u32::to_string)).status();
     }

@@ -1,4 +1,5 @@
-//! Tests links between services on real nodes. The nodes run containers, so the test needs root.
+//! Tests links between services on real nodes. A link lets a service connect to another service by name. The nodes run containers, so the
+//! test needs root.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -54,7 +55,7 @@ fn archive(folder: &Path) -> PathBuf {
     whole
 }
 
-/// What a web server answers, or nothing.
+/// Returns a web server's answer to `GET /`, or an empty string if the connection fails.
 fn get(address: &str, port: u16) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect((address, port)) {
@@ -73,7 +74,8 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     let outside = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let external = outside.local_addr().expect("it is bound");
     std::thread::spawn(move || outside.incoming().flatten().for_each(|mut caller| drop(caller.write_all(b"outside\n"))));
-    // The server begins to listen after a moment, on a port that it does not declare. The callers listen on the same port themselves.
+    // The service `db` begins to listen after one second, on a port that it does not declare. Its callers, the tasks of `web`, listen on
+    // the same port number themselves.
     declare(
         &project,
         &"const stop = { signal: 'SIGKILL' };
@@ -100,7 +102,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
         let mail = run(&format!("nc -w 5 mail {} </dev/null", external.port()));
         assert_eq!(text(&mail.stdout), "outside\n", "a link may lead out of the cluster");
         assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "nothing listens on this port");
-        // A killed task starts again in a new network.
+        // A killed task starts again in a new network namespace, where its links must work too.
         kill(project.task_pids("web")[caller]);
         wait_until(SOON, &format!("{caller} to reach db again"), || get("db").ends_with("data\n"), || project.tell());
     }
@@ -108,7 +110,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     for address in project.addresses() {
         wait_until(SOON, &format!("{address} to show the page"), || get(&address, 8099).ends_with("page\n"), || project.tell());
     }
-    // `db` declares no port, and runs on one of three nodes.
+    // `disco forward` must reach `db`, although `db` declares no port and runs on only one of the three nodes.
     let mut forward = project.command(&["forward", "db", "5432:0", "--json"]).stdout(Stdio::piped()).spawn().expect("disco starts");
     let mut line = String::new();
     BufReader::new(forward.stdout.take().expect("it is piped")).read_line(&mut line).expect("disco prints its address");
@@ -120,7 +122,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     assert_eq!(why.matches("the task of db takes connections at port 5432").count(), 3, "{why}");
     assert!(text(&project.disco(&["link", "why", "db", "web"]).stderr).contains("no running task of `db` has a link to `web`"));
 
-    // Links by hand count until the next `disco apply`.
+    // Links that the user adds with `disco link` last until the next `disco apply`.
     let in_page = |script: &str| text(&project.disco(&["exec", "page", "--", "sh", "-c", script]).stdout);
     assert!(text(&project.disco(&["link", "-t", "nothing", "page"]).stderr).contains("no service `nothing`"));
     project.ok(&["link", "-t", "STORE=db:5432", "-t", "own=page:81", "-t", "web", "page"]);

@@ -1,4 +1,5 @@
-//! Tests public services on real nodes: visitors reach them on each node, and notice neither updates nor ended processes.
+//! Tests public services on real nodes: visitors can reach them through each node, and their requests keep working while services are
+//! updated and processes end.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -43,7 +44,7 @@ fn ingresses(project: &Project) -> Vec<String> {
     nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect()
 }
 
-/// What a browser gets for the name.
+/// Sends `GET /` to the address `ingress`, with `host` in the `Host` header. Returns the whole answer.
 fn get(ingress: &str, host: &str) -> String {
     get_path(ingress, host, "/")
 }
@@ -62,7 +63,7 @@ fn is_page(answer: &str) -> bool {
     answer.starts_with("HTTP/1.1 200") && answer.contains("hello from hello.")
 }
 
-/// The processes `discod ingress` of the project's nodes.
+/// Returns the `discod ingress` processes of the project's nodes. These processes serve the visitors.
 fn processes(project: &Path) -> Vec<u32> {
     let of_project = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -74,7 +75,7 @@ fn processes(project: &Path) -> Vec<u32> {
     all.filter(of_project).collect()
 }
 
-/// Visitors who ask one node after the other, as fast as they get answers.
+/// Threads that act as visitors. Each thread sends requests to the nodes in turn, without pausing.
 struct Visitors {
     stop: Arc<AtomicBool>,
     answers: Arc<AtomicUsize>,
@@ -110,7 +111,7 @@ impl Visitors {
         wait_until(SOON, "visitors to get answers", || self.answers.load(Relaxed) > before + 50, String::new);
     }
 
-    /// Returns the number of answers, and those that were not the page.
+    /// Stops the visitors. Returns the number of answers, and all answers that were not the expected page.
     fn end(self) -> (usize, Vec<String>) {
         self.stop.store(true, Relaxed);
         let failed = self.threads.into_iter().flat_map(|thread| thread.join().expect("it only asks")).collect();
@@ -168,7 +169,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let metrics = project.ok(&["metrics"]);
     assert!(metrics.lines().any(|line| line.starts_with("disco_requests_total{service=\"hello\"") && !line.ends_with(" 0")), "{metrics}");
 
-    // An update waits for a request that takes longer than the fixed part of the drain.
+    // During an update, the old task keeps running for at least 3 s. If a request takes longer than that, the update must wait for it.
     thread::scope(|scope| {
         let slow = scope.spawn(|| get_path(&ingresses[0], "example.org", "/slow"));
         wait_until(SOON, "the task to get the request", || project.ok(&["logs", "hello", "--tail", "3"]).contains("/slow"), String::new);
@@ -216,7 +217,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     let ingresses: Vec<String> = ingresses(&project).into_iter().filter(|ingress| its_ports["http"] != **ingress).collect();
     let running = || project.tasks("hello").into_iter().filter(|task| task.state == "running").collect::<Vec<_>>();
 
-    // Returns how many requests fail from the fault until another task has replaced the one on the node.
+    // Causes a fault, and waits until a new task has replaced the task on `n3`. Returns how many requests failed meanwhile.
     let count = |what: &str, fault: &dyn Fn(u32)| {
         let is_served = || running().len() == 3 && ingresses.iter().all(|ingress| is_page(&get(ingress, "example.org")));
         wait_until(SOON, "both nodes to show the page", is_served, || project.tell());
@@ -235,7 +236,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     assert_eq!(count("a drain", &|_| drop(project.ok(&["node", "drain", "n3"]))), 0);
     project.ok(&["node", "drain", "--off", "n3"]);
     project.ok(&["service", "restart", "hello"]);
-    // Without its program, the node stays dead.
+    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
     let program = project.instance_at(host).join("discod");
     let kill_node = |_| {
         fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");

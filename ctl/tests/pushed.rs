@@ -1,4 +1,4 @@
-//! Tests what people send to a real cluster: images, files beside cluster.js, and the data of volumes. The nodes run containers, so the
+//! Tests what users upload to a real cluster: images, files beside cluster.js, and the data of volumes. The nodes run containers, so the
 //! tests need root.
 
 mod common;
@@ -25,7 +25,7 @@ fn declare(project: &Project, services: &str) {
     project.write("cluster.js", &format!("{init}\nexport function configure(cluster) {{ {services} }}\n"));
 }
 
-/// Whether the instance has all files of a pushed image: only then there is a record of it.
+/// Returns whether the instance has a complete image. A node writes an image's record only after it has all files of the image.
 fn has_images(instance: &Path) -> bool {
     fs::read_dir(instance.join("data/images/records")).is_ok_and(|records| records.count() > 0)
 }
@@ -46,7 +46,7 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     project.ok(&["bootstrap", "--yes"]);
     let folder = tempfile::tempdir().expect("a temporary folder");
 
-    // As `docker save app | disco image push app` does.
+    // Pass the archive on standard input, like `docker save app | disco image push app`.
     let one = File::open(archive(folder.path(), "one")).expect("the file was just written");
     let pushed = project.command(&["image", "push", "app", "--json"]).stdin(Stdio::from(one)).output().expect("disco starts");
     assert!(pushed.status.success(), "{}", text(&pushed.stderr));
@@ -58,7 +58,7 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     let got_it = nodes.iter().find(|node| node["name"] == pushed["managers"][0]).expect("the node is listed");
     let instance = got_it["instance"].as_str().expect("the node has an instance").to_owned();
     project.ok(&["instance", "terminate", &instance, "--yes"]);
-    // The server is process 1 of its container, and ignores SIGTERM.
+    // The server is process 1 of its container, and ignores SIGTERM. So stop it with SIGKILL.
     let web = "cluster.service('web', { image: 'app', ports: [80], replicas: 2, stop: { signal: 'SIGKILL' } })";
     declare(&project, web);
     project.ok(&["apply", "--yes"]);
@@ -104,7 +104,7 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Replaces Docker: the image's folder contains its id and its archive.
+/// A fake `docker` command. Instead of building an image, it reads the image's id and archive from files in the build folder.
 const DOCKER: &str = r#"#!/bin/sh
 case $1 in
     build) cat "$4/id" >"$3" && echo "$4" >"$0.folder" ;;
@@ -210,7 +210,7 @@ fn files_beside_the_script_are_sent_to_all_nodes_and_a_folder_that_is_written_to
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A worker knows only managers. So a manager that lacks an image gets its files from another node, and passes them on.
+/// A worker can ask only managers for an image. So a manager that lacks the image must fetch its files from another node and forward them.
 #[test]
 fn a_worker_gets_an_image_that_only_another_worker_has() {
     let project = Project::new();
@@ -245,7 +245,7 @@ fn a_worker_gets_an_image_that_only_another_worker_has() {
             fs::remove_file(file.path()).expect("this test made the folder");
         }
     }
-    // After a power cut during a download, the part of a layer that a node has may have wrong bytes.
+    // Simulate a power cut during an earlier download: the node has a partly downloaded layer with wrong bytes.
     let layer = sha256(&fs::read(image.with_file_name("image").join("layer.tar")).expect("the test wrote the layer"));
     fs::write(files_of(second).join("blobs").join(format!("{}.part", hex::encode(layer))), [7; 1_000]).expect("this test made the folder");
     project.ok(&["node", "drain", "--off", &text(&second["name"])]);
@@ -255,8 +255,8 @@ fn a_worker_gets_an_image_that_only_another_worker_has() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Takes the place of Docker for `disco volume import`: the volume `old` has the files of a folder, and reading `broken` fails in the
-/// middle.
+/// A fake `docker` command for `disco volume import`. Its volume `old` contains the files of a local folder. Reading its volume `broken`
+/// fails halfway.
 const DOCKER_VOLUMES: &str = r#"#!/bin/sh
 case "$1 $2" in
     "volume inspect") [ "$3" != missing ] || { echo "no such volume" >&2; exit 1; } ;;

@@ -35,13 +35,13 @@ fn cluster(program: &Path) -> Arc<Project> {
     Arc::new(project)
 }
 
-/// For each running instance, the digest of its program. An instance that ends meanwhile is left out.
+/// For each running instance, the digest of its program. Leaves out an instance that ends while this function runs.
 fn programs(project: &Project) -> BTreeMap<String, String> {
     let digest = |pid: u32| Digest::of_file(Path::new(&format!("/proc/{pid}/exe"))).ok();
     project.running().into_iter().filter_map(|(instance, pid)| Some((instance, digest(pid)?.as_str().to_owned()))).collect()
 }
 
-/// For each instance, the process that runs its tasks: its id and the digest of its program.
+/// Returns the process id and the executable's digest of each instance's runner.
 fn runners(project: &Project) -> BTreeMap<PathBuf, (u32, String)> {
     let runner = |instance: PathBuf| {
         let pid = ProcessRecord::read(&instance.join("data/tasks").join(RUNNER_PID)).ok()??.pid;
@@ -59,8 +59,8 @@ fn all_run(project: &Project, program: &Path) {
     assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "{programs:?} are not three that run {wanted}");
 }
 
-/// Clients that write one value after the other. Each client repeats a write with the same request id, at one node after the other, until a
-/// node acknowledges the write.
+/// Clients that write one value after the other. If a write fails, the client sends it to the next node with the same request id, until a
+/// node acknowledges it.
 struct Writers {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<u64>>,
@@ -87,7 +87,8 @@ impl Writers {
         Writers { stop, thread }
     }
 
-    /// Stops the clients. Checks that no write failed, and for some clients that the last value is stored.
+    /// Stops the clients. Checks that no write failed. For every eighth client, also checks that the cluster has stored the client's last
+    /// value.
     fn end(self, project: &Project) {
         self.stop.store(true, Ordering::Relaxed);
         let counts = self.thread.join().expect("no write fails");
@@ -98,7 +99,7 @@ impl Writers {
     }
 }
 
-/// Writes values as one client until `stopped` is set. Returns how many.
+/// Writes values as one client until `stopped` is set. Returns the number of writes.
 async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) -> u64 {
     let mut sequence = 0;
     while !stopped.load(Ordering::Relaxed) {
@@ -154,7 +155,7 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
     let before = tasks(&project);
     let first_runners = runners(&project);
-    // Each runner changes to the program in the same process, so it stays the parent of its tasks.
+    // Each runner switches to the new executable without starting a new process, so it stays the parent of its tasks.
     let all_renewed = |program: &Path| {
         let wanted = first_runners.iter().map(|(instance, (pid, _))| (instance.clone(), (*pid, digest(program)))).collect();
         wait_until(READY, "the runners to have the program too", || runners(&project) == wanted, || project.tell());
@@ -194,7 +195,7 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
         [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "another state")]
     {
         let program = variant(folder.path(), bad);
-        // Only a program that hangs uses up the whole time limit. So the limit is short in this case.
+        // Only a program that hangs uses up the whole time limit. Use a short limit in that case, to keep the test fast.
         let within = if bad == "hangs" { "15s" } else { "5m" };
         let output = project.disco(&["upgrade", "--within", within, &program.to_string_lossy()]);
         let said = text(&output.stderr);
@@ -274,8 +275,8 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Tests the upgrade of a release that cannot replace its own program yet. docs/upgrades.md describes these steps. They replace the
-/// leader's program last.
+/// Tests the upgrade of a release that cannot replace its own program yet. The test follows the manual steps in docs/upgrades.md, and
+/// replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     let Some(before) = std::env::var_os("DISCO_BEFORE").map(PathBuf::from) else {

@@ -1,7 +1,8 @@
-//! A real three-node cluster in a temporary folder, made by the programs under test.
+//! Runs a real three-node cluster in a temporary folder, with the `disco` and `discod` executables that are being measured.
 //!
-//! The programs are copied into the folder first: PSS (proportional set size, see `sampler`) divides a page among all processes that map
-//! the same file, so a second cluster on this machine would make the first one look smaller than it is.
+//! Each cluster gets its own copies of the executables. The reason is how memory is measured: PSS (proportional set size, see `sampler`)
+//! divides each page among all processes that map it. If a second cluster on this machine ran the same files, both clusters would look
+//! smaller than they are.
 
 use crate::watch::{addresses, instances, tasks_of};
 use rustix::process::{Pid, Signal, kill_process};
@@ -75,7 +76,7 @@ pub enum ClusterError {
     /// There is no leader to measure, because a new one is being elected.
     #[error("the cluster has no leader")]
     Leaderless,
-    /// The folder names no process for this instance.
+    /// The project folder has no pid file for this node's instance.
     #[error("no pid file for node {0}")]
     NoProcess(String),
 }
@@ -120,7 +121,7 @@ pub struct Task {
 pub struct Node {
     /// Node id.
     pub id: String,
-    /// The name that people use.
+    /// The node's human-readable name.
     pub name: String,
     /// host:port
     pub address: String,
@@ -201,7 +202,7 @@ impl Cluster {
         fs::copy(from, self.dir().join(name)).map(drop).map_err(|source| file_error("copy", from, source))
     }
 
-    /// Writes a cluster.js and applies it. When this returns, everything that it declares runs.
+    /// Writes a cluster.js and applies it. Returns when all services that the script declares are running.
     pub fn apply(&self, functions: &str) -> Result<(), ClusterError> {
         self.write_script(functions)?;
         self.disco(&["apply", "--yes"]).map(drop)
@@ -333,7 +334,8 @@ impl Drop for Cluster {
         let addresses = addresses(&self.dir());
         // If the cluster does not answer, the code below ends its processes.
         let _ = self.disco(&["destroy", "--yes"]);
-        // List the tasks only now: other programs may have got the process ids of those that `destroy` has ended.
+        // List the tasks only after `destroy`. An earlier list would contain the ids of tasks that have ended since, and other programs may
+        // have reused those ids.
         for pid in tasks_of(&addresses).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::KILL);
         }
@@ -345,8 +347,8 @@ impl Drop for Cluster {
     }
 }
 
-/// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one unit (a folio), and maps a
-/// folio as a whole. So larger writes would make a running process look larger.
+/// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one block of pages (a folio),
+/// and the kernel maps a whole folio when a process touches any part of it. So larger writes would make a running process look larger.
 pub(crate) fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut target = File::create_new(to)?;
     for block in fs::read(from)?.chunks(COPY_BYTES) {

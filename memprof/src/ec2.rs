@@ -1,9 +1,9 @@
-//! A replacement for EC2 that listens on a loopback address and launches processes instead of machines. The replacement supports only the
-//! requests that a leader needs to launch nodes.
+//! A fake EC2 service that listens on a loopback address and launches processes instead of machines. It supports only the requests that a
+//! leader needs to launch nodes.
 //!
-//! The replacement does not check signatures, and refuses all actions except three. This is enough to measure the leader's memory: the EC2
-//! client has its own tests. A launched machine becomes a node with the configuration from its user data, and runs the same program as the
-//! first node.
+//! The fake does not check signatures, and supports only three actions. This is enough to measure the leader's memory. The correctness of
+//! the EC2 client is tested elsewhere. A launched machine becomes a node with the configuration from its user data, and runs the same
+//! program as the first node.
 
 use crate::cluster::copy_program;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
@@ -24,7 +24,7 @@ const BODY_BYTES_MAX: usize = 1 << 20;
 /// The last octet of a launched machine's address is counted up from this number. The cluster's own nodes have lower numbers.
 const FIRST_HOST: usize = 200;
 
-/// The service. It answers for as long as the program runs.
+/// The fake EC2 service. It answers requests until this process ends.
 pub struct Ec2 {
     address: SocketAddr,
     machines: Arc<Mutex<Machines>>,
@@ -33,7 +33,7 @@ pub struct Ec2 {
 /// All machines that were ever launched.
 #[derive(Default)]
 struct Machines {
-    /// Where the machines' disks are: the folder of the instances.
+    /// The folder that has a subfolder for each instance. That subfolder serves as the machine's disk.
     folder: PathBuf,
     /// The program that the machines run.
     program: PathBuf,
@@ -52,7 +52,7 @@ struct Machine {
 type Form = BTreeMap<String, String>;
 
 impl Ec2 {
-    /// An account with one machine: a node that already runs.
+    /// Starts the service with one known machine: the running node whose instance folder is `node`.
     ///
     /// # Errors
     /// `instance.json` in the folder does not describe the node, or no port is free.
@@ -185,7 +185,8 @@ fn listed<'f>(form: &'f Form, prefix: &str) -> Vec<&'f String> {
 }
 
 impl Machines {
-    /// The machine that this request asks for. It is launched unless an earlier request had the same client token.
+    /// Handles RunInstances, and returns the XML that describes the machine. Launches a new machine unless an earlier request had the same
+    /// client token.
     fn run(&mut self, form: &Form) -> io::Result<String> {
         let token = form.get("ClientToken").cloned().unwrap_or_default();
         if let Some(machine) = self.all.iter().find(|machine| machine.token == token) {
@@ -246,7 +247,7 @@ fn tags(form: &Form) -> BTreeMap<String, String> {
     (1..).map_while(|number| Some((part(number, "Key")?, part(number, "Value")?))).collect()
 }
 
-/// `a=b&c=d%20e`
+/// Parses a URL-encoded form, like `a=b&c=d%20e`.
 fn read_form(body: &[u8]) -> Form {
     let pairs = body.split(|byte| *byte == b'&').filter_map(|pair| {
         let at = pair.iter().position(|byte| *byte == b'=')?;

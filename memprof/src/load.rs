@@ -1,4 +1,4 @@
-//! Sends requests to a leader over mutual TLS. The plan sets the number of connections, the requests per second and the share of writes.
+//! Sends requests to a leader over mutual TLS. A [`Plan`] sets the number of connections, the requests per second and the share of writes.
 //!
 //! Requests are due at fixed times and spread evenly over the connections. A connection that is late sends its next request at once. So the
 //! load has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
@@ -23,8 +23,8 @@ use std::{
 
 /// Number of different keys that are written. It is small, so that the load measures requests and not a growing state.
 const KEYS: u64 = 64;
-/// Maximum number of open requests on one connection. With more than one, a slow answer does not delay the other requests. This limit
-/// matters if the leader is too slow: without the limit, more and more requests would wait.
+/// The number of lanes of each connection. A lane is an async task that sends one request at a time. With several lanes, a slow answer does
+/// not delay the connection's other requests. The number is limited so that open requests do not pile up if the leader is too slow.
 const LANES: u32 = 4;
 
 /// The PEM files of the administrator who sends the requests.
@@ -196,7 +196,8 @@ impl Iterator for Turns {
     }
 }
 
-/// A new client id. The cluster recognizes a repeated write by client id and number, so each client here needs an id of its own.
+/// A new client id. The cluster recognizes a repeated write by its client id and sequence number, so each client here needs an id of its
+/// own.
 pub(crate) fn new_client() -> u64 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     u64::from(std::process::id()) << 32 | u64::from(NEXT.fetch_add(1, Ordering::Relaxed))

@@ -16,7 +16,8 @@ const DAEMON: &str = "discod";
 /// A node has few processes. If a tree has more processes than this, it is a fork bomb, and the search stops.
 const TREE_MAX: usize = 64;
 
-/// Finds a node's processes by their parents, which is cheap, and once a second also by their program, which is expensive.
+/// Finds a node's processes in two ways. Each call walks the descendants of the daemon (`root`), which is cheap. Once a second, it also
+/// searches for other processes that run the same executable, which is expensive.
 pub(crate) struct Node {
     root: u32,
     /// Processes that run the root's program but are not its descendants: they outlived the daemon that started them.
@@ -80,15 +81,15 @@ impl Program {
         Some(Program { file: (file.dev(), file.ino()), path, mounts: fs::read_link(format!("/proc/{pid}/ns/mnt")).ok()? })
     }
 
-    /// Whether both programs are the same file, or were at the same path. Paths can be compared only between processes with the same
-    /// mounts.
+    /// Whether both executables are the same file or have the same path. An upgrade replaces the file, but keeps the path. Paths are
+    /// compared only between processes in the same mount namespace.
     fn is_same(&self, other: &Program) -> bool {
         self.file == other.file || (&self.path, &self.mounts) == (&other.path, &other.mounts)
     }
 }
 
-/// Whether a process belongs to a node, but is not a node's daemon: for example, `discod runner` belongs to a node, but `discod --data-dir
-/// D` is a daemon.
+/// Whether the command line is that of a helper process and not of a daemon. A helper has a subcommand, like `discod runner`. A daemon has
+/// only options, like `discod --data-dir D`.
 fn is_part(pid: u32) -> bool {
     let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     command.split(|byte| *byte == 0).nth(1).is_some_and(|word| !word.is_empty() && !word.starts_with(b"-"))
@@ -96,7 +97,7 @@ fn is_part(pid: u32) -> bool {
 
 /// Descendants of `root` that belong to the node: those in its session, and script executors in any session.
 ///
-/// A process with its own session is a launched instance or a task, which the footprint does not include.
+/// Any other process with its own session is a launched instance or a task. Its memory is not part of this node's memory.
 fn helpers(root: u32) -> Vec<u32> {
     let Ok(root_stat) = Stat::read(root) else { return Vec::new() };
     let children = Children::new();
@@ -153,8 +154,8 @@ impl Children {
     }
 }
 
-/// Whether the process runs a different `discod` file from the root's. Such a process is an instance that this node is starting, and has no
-/// session of its own yet. That instance has its own sampler.
+/// Whether the process runs a different `discod` file from the root's. Such a process is a new instance that this node is starting, and
+/// that has no session of its own yet. That instance has its own sampler.
 fn is_other_node(root: u32, pid: u32) -> bool {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     program(pid).is_some_and(|exe| exe.ends_with(DAEMON) && Some(&exe) != program(root).as_ref())
@@ -229,11 +230,11 @@ mod tests {
         let programs = folders.each_ref().map(|folder| folder.path().join(DAEMON));
         // The `sleep` that a shell would run.
         let sleep = Command::new("sh").args(["-c", "command -v sleep"]).output().expect("there is a shell");
-        // Let another process copy the program: a file that this process had open for writing might not be executable yet (ETXTBSY,
-        // execve(2)).
+        // Copy the program with `cp`, and not in this process. Linux refuses to execute a file that is open for writing (ETXTBSY,
+        // execve(2)), and a child that another test forks could inherit our open file.
         let copy = |to: &Path| Command::new("cp").arg(String::from_utf8_lossy(&sleep.stdout).trim()).arg(to).status();
         assert!(programs.iter().all(|program| copy(program).is_ok_and(|status| status.success())));
-        // None of these processes is a child of the first one: all are children of this test.
+        // `runner` and `other` are not children of `daemon`: all three are children of this test.
         let [daemon, runner, other] = [&programs[0], &programs[0], &programs[1]].map(|program| Sleeper::start(program));
         assert_eq!(Node::of(daemon.0.id()).others(), [runner.0.id()], "not {}", other.0.id());
         fs::remove_file(&programs[0]).expect("this test made the folder");

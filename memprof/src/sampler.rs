@@ -1,9 +1,10 @@
 //! Measures the memory and CPU time of a node as the kernel counts them.
 //!
 //! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. So VmRSS is inexact, and too high for a
-//! daemon whose script executor runs the same program. `smaps_rollup` walks the page tables: PSS gives each process its share of a shared
-//! page, and the sum over a process tree is the memory that the machine really needs for it. That sum is the *footprint*. No privileges are
-//! needed: users may read these files for their own processes.
+//! daemon whose script executor runs the same program. This module reads `/proc/PID/smaps_rollup` instead, for which the kernel walks the
+//! page tables. That file reports the PSS (proportional set size), in which each process gets only its share of a shared page. So the sum
+//! of PSS over a process tree is the memory that the tree really takes. That sum is the *footprint*. No privileges are needed: users may
+//! read these files for their own processes.
 
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
@@ -17,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time between two samples. A budget for a peak is valid only for this interval, because shorter peaks between samples are missed.
+/// The time between two samples. The samples miss peaks that are shorter than this, so the budgets for peaks depend on this value.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process at one moment. Sizes are in bytes.
@@ -70,8 +71,8 @@ impl Process {
     }
 }
 
-/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat counts only hundredths of a
-/// second and rounds two values down (utime, stime): over ten seconds, that is an error of a fifth of a percent.
+/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat would be too coarse: it rounds both
+/// `utime` and `stime` down to hundredths of a second. Over ten seconds, that is an error of up to 0.2 % of a core.
 fn cpu_time(pid: u32) -> io::Result<Duration> {
     let pid = i32::try_from(pid).map_err(io::Error::other)?;
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid))?;
@@ -80,11 +81,12 @@ fn cpu_time(pid: u32) -> io::Result<Duration> {
 
 /// Resets a process's VmHWM, so that the kernel measures the peak from now on (proc(5), clear_refs).
 pub fn forget_peak(pid: u32) {
-    // If the kernel does not support this, the peak since the start remains, which is the stricter figure.
+    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process started. That can only make the check
+    // stricter.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
-/// All processes of a node at one moment: the root and those that belong to it.
+/// All processes of a node at one moment: the root process (usually the daemon) and its helpers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
     /// Time since the sampler started.
@@ -240,8 +242,8 @@ impl Sampler {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Waits for a sample that satisfies `wanted`, and returns it with the time that this took. `None`: `limit` is over, or the
-    /// tree is gone.
+    /// Waits for a sample that satisfies `wanted`, and returns the sample and the time that was spent waiting. Returns `None` if `limit`
+    /// has passed or the root process has ended.
     pub fn wait_for(&self, limit: Duration, wanted: impl Fn(&Sample) -> bool) -> Option<(Sample, Duration)> {
         let began = Instant::now();
         let mut samples = self.shared.samples.lock().expect("the sampling thread does not panic");

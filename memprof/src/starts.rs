@@ -1,7 +1,8 @@
 //! Measures how long an idle cluster takes to start a task: from the request until the task's program runs.
 //!
-//! The request uses an open connection, and the program of the task prints the time at which it began. So the figure includes every
-//! step: the write through three nodes, the leader's plan, the order to the node, the durable record, fork and exec.
+//! The request is sent over a connection that is already open, and the task's program prints the time at which it began. So the result
+//! includes every step in between: three nodes replicate the write, the leader plans the task and sends it to a node, and that node records
+//! the task on disk, forks and executes the program.
 
 use crate::{
     cluster::{Cluster, ClusterError},
@@ -26,7 +27,7 @@ export function configure(cluster) {
 }
 "#;
 
-/// The same in a container.
+/// Like `STAMP_JS`, but runs `date` in a container.
 const STAMP_IN_IMAGE_JS: &str = r#"
 export function configure(cluster) {
     const image = { image: "./image.tar", entrypoint: ["date", "+%s%N"] };
@@ -52,9 +53,9 @@ pub enum StartsError {
     Failed(String),
 }
 
-/// Milliseconds from request to running for each of `count` starts, sorted. If `image` names the archive of an image, each task is a
-/// container of that image. The image needs a `date` program that supports `%N`. With an image, one extra start comes first and is not
-/// counted, because it also unpacks the image.
+/// Starts a task `count` times. Returns the sorted times from the request until the task runs, in milliseconds. If `image` names the
+/// archive of an image, each task is a container of that image. The image needs a `date` program that supports `%N`. With an image, one
+/// extra start comes first and is not counted, because it also unpacks the image.
 ///
 /// # Errors
 /// The cluster cannot be made, or a task does not start within 30 s.
@@ -107,7 +108,7 @@ fn recorded(cluster: &Cluster) -> Vec<PathBuf> {
     inside(cluster, "data/tasks").into_iter().filter(is_number).collect()
 }
 
-/// What is in this folder of each instance.
+/// Lists the entries of the subfolder `folder` in every instance's folder.
 fn inside(cluster: &Cluster, folder: &str) -> Vec<PathBuf> {
     let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     entries(cluster.dir().join(".disco/instances")).flat_map(|instance| entries(instance.join(folder))).collect()

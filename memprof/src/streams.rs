@@ -1,6 +1,8 @@
-//! Plain TCP connections for `scripts/bench links`: a server, and clients that send much, connect often, or stay silent.
+//! Plain TCP connections for `scripts/bench links`: one server and three kinds of clients. A client sends as much data as it can, opens
+//! many connections in a row, or holds idle connections.
 //!
-//! The benchmark uses this server and these clients for both Disco's links and HAProxy, so that the results can be compared.
+//! The benchmark uses this server and these clients to measure both Disco's links (its connections between services) and HAProxy, so that
+//! the results can be compared.
 
 use std::{
     io::{self, ErrorKind, Read, Write},
@@ -12,7 +14,8 @@ use std::{
 /// Connections that a client uses at the same time.
 const CLIENTS: usize = 4;
 const PIECE: usize = 256 * 1024;
-/// The first byte of a connection says what the server does: it counts all bytes, or sends back each one.
+/// The first byte of a connection says what the server does: with `COUNT` it counts the bytes that it receives, and with `ECHO` it sends
+/// them back.
 const COUNT: u8 = b'c';
 const ECHO: u8 = b'e';
 

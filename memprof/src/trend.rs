@@ -1,4 +1,4 @@
-//! Figures by commit: one JSON line for each run, drawn in the terminal and as an SVG.
+//! Records the measurements of each run as one JSON line, and draws their history in the terminal or as an SVG.
 //!
 //! A budget shows when a node takes too much memory. Only the figures of many runs show that a node's memory grows a little each week.
 
@@ -21,7 +21,7 @@ pub struct Run {
     pub phases: BTreeMap<String, Figures>,
 }
 
-/// The figures that are kept of a measurement.
+/// The values of a measurement that are recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Figures {
     /// Bytes.
@@ -91,7 +91,7 @@ impl Series<'_> {
     }
 }
 
-/// The target in a build like `0.1.0 (commit, target)`. Figures of different targets cannot be compared.
+/// Extracts the target triple from a version string like `0.1.0 (commit, target)`. Figures of different targets cannot be compared.
 fn target(build: &str) -> &str {
     build.rsplit_once(", ").map_or("unknown", |(_, rest)| rest.trim_end_matches(')'))
 }
@@ -116,7 +116,8 @@ pub fn terminal(runs: &[Run]) -> String {
             let _ = writeln!(out, "{}, footprint in MB", row.target);
             before = row.target;
         }
-        // The scale begins at zero, which is drawn as a bar of one eighth. So a doubled value does not look twice as high.
+        // The scale begins at zero, but zero is drawn as the smallest bar, which is one eighth high. So the bar for a doubled value is less
+        // than twice as high.
         let most = row.megabytes.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
         let bars: String = row.megabytes.iter().map(|mb| BARS[((mb / most) * 7.0).round() as usize]).collect();
         let _ = writeln!(out, "  {:22} {bars} {:.2} → {:.2}", row.phase, row.megabytes[0], row.last());

@@ -1,4 +1,5 @@
-//! Compares a measurement with its budget: the memory that a node takes, and the memory that repeated work leaves behind.
+//! Compares a measurement with its budget. There are two limits: how much memory a node takes, and how much this memory grows when work is
+//! repeated.
 //!
 //! The limits are in `budgets.toml` and not in code, so that a change of the promised memory is easy to see. Other programs on the machine
 //! affect times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
@@ -14,7 +15,7 @@ const PEAK_MAX: u64 = 18_000_000;
 /// The name and the highest budget of the only peak that may exceed `PEAK_MAX`. The process that copies a volume needs more, because it
 /// keeps the index of the repository in memory.
 const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
-/// How much anonymous memory may grow because of repeated work, in bytes. More than this counts as endless growth.
+/// How much anonymous memory may grow because of repeated work, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
 /// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests to
 /// lower the budget.
@@ -25,7 +26,8 @@ const LOOSE: u64 = 2_000_000;
 pub struct Budget {
     /// The most that the node's processes may take together, in bytes.
     pub footprint_max: u64,
-    /// The budget is for a peak: memory that the daemon used only between two samples counts, too.
+    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because it also covers the time between
+    /// samples.
     pub is_peak: bool,
 }
 
@@ -75,7 +77,7 @@ impl Budget {
     }
 }
 
-/// Bytes as megabytes for people, with three decimal places so that different numbers look different.
+/// Formats bytes as megabytes, with three decimal places so that different numbers look different.
 pub fn megabytes(bytes: u64) -> String {
     format!("{:.3} MB", bytes as f64 / 1e6)
 }

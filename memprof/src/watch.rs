@@ -1,7 +1,7 @@
 //! Measures every real process that a test starts.
 //!
-//! Programs that are built for tests are large, so the limit is high. A watch finds endless growth. It also prints one line, which
-//! people can compare with that of an earlier run.
+//! Programs that are built for tests are large, so the limit is high, and a [`Watch`] finds only leaks. It also prints one line of
+//! measurements, which a developer can compare with the line from an earlier run.
 
 use crate::{
     sampler::{self, INTERVAL, Measured, Sampler},
@@ -18,8 +18,8 @@ use std::{
 /// The budget of a node that was built for tests, without optimization and with debug information. Only a leak takes more than this.
 const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
 
-/// Samples processes until it is dropped. Then it prints a line, and panics if a node took more memory than its limit, unless the test has
-/// already failed.
+/// Samples processes until it is dropped. Then it prints a summary line. If a node exceeded its memory limit and the test has not failed
+/// yet, it also panics.
 pub struct Watch {
     name: String,
     stop: Option<mpsc::Sender<()>>,
@@ -85,8 +85,8 @@ impl Drop for Watch {
     }
 }
 
-/// Runs `work` while each instance of a project folder is sampled, including instances that `work` starts. Returns name, process id and
-/// figures.
+/// Runs `work` while each instance of a project folder is sampled, including instances that `work` starts. Returns the result of `work`,
+/// and the name, process id and measurements of each instance.
 ///
 /// For a process that ran before this call, `peak` is the peak since the call.
 pub(crate) fn during<T>(project: &Path, work: impl FnOnce() -> T) -> (T, Vec<(String, u32, Measured)>) {

@@ -1,4 +1,5 @@
-//! Keeps track of one listening socket's connections and closes those that `eviction` selects.
+//! Keeps track of one listening socket's connections, and closes the connections that `eviction` selects.
+//! A connection passes through several stages (see `Stage`). Each stage has a limited number of slots, which this file calls places.
 
 use std::{
     fmt,
@@ -14,12 +15,12 @@ use crate::{
     source::Source,
 };
 
-/// While memory is short, the number of places at each stage before `Stage::Known` is divided by this number.
+/// While memory is short, the number of places is divided by this number, at all stages except `Stage::Known`.
 const SHORT_SHARE: usize = 4;
 
 pub(crate) struct Admission {
     limits: ServerLimits,
-    /// Each connection's sender. Dropping it closes the connection.
+    /// Holds a channel sender for each connection. Dropping the sender tells the connection to close.
     table: Mutex<Table<Sender<()>>>,
 }
 
@@ -47,8 +48,8 @@ impl Admission {
         (capacity, is_short)
     }
 
-    /// Gives a new connection a place. If all places are taken, this may close other connections. `None`: there is no place. A connection
-    /// through a socket file has no `source`, and its `party` is the local user.
+    /// Gives a new connection a place. If all places are taken, this may close other connections. Returns `None` if there is no place. A
+    /// connection through a Unix domain socket has no `source`, and its `party` is the local user.
     pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
@@ -95,12 +96,13 @@ impl Place {
         party.is_some_and(|party| table.advance(self.id, stage, party, capacity, Instant::now()).is_ok())
     }
 
-    /// Call this once the whole ClientHello has arrived. `false`: there is no place for the handshake.
+    /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for the handshake.
     pub(crate) fn begin_handshake(&self) -> bool {
         self.advance(Stage::Handshake, None)
     }
 
-    /// Call this once the handshake is over. `caller`: the server's number for a caller that it knows. `false`: there is no place.
+    /// Call this once the handshake is over. `caller` is the caller's id if the service knows the caller, and `None` otherwise. Returns
+    /// `false` if there is no place.
     pub(crate) fn begin_serving(&self, caller: Option<u64>) -> bool {
         self.advance(if caller.is_some() { Stage::Known } else { Stage::Unknown }, caller)
     }
@@ -133,8 +135,8 @@ impl Place {
     }
 }
 
-/// Lets the server say whether a caller still belongs to the cluster: TLS only checks the certificate. Every request carries a
-/// `CallerStatusHandle` in its extensions.
+/// Lets a service report whether a caller still belongs to the cluster. The server cannot find that out by itself, because TLS only checks
+/// the certificate. Every request carries a `CallerStatusHandle` in its extensions.
 #[derive(Clone, Debug)]
 pub struct CallerStatusHandle(Weak<Place>);
 

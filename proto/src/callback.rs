@@ -1,8 +1,9 @@
 //! Connections to a node that cannot accept incoming connections, for example because it is behind a router.
 //!
-//! The client asks that node for a connection, over a stream that the node has opened. The node then connects to the client's port, and
-//! sends `CALLBACK_GREETING` and the id from the request. After that, the two change roles: the client begins the TLS handshake, and the
-//! node serves the connection as if it had accepted it. The id serves only to find the waiting client. TLS proves who is at the other end.
+//! The client asks that node to call back. It sends this request, with a random id, over a stream that the node opened earlier. The node
+//! then connects to the client's port, and sends `CALLBACK_GREETING` and the id. After that, the two sides swap roles: the client begins
+//! the TLS handshake, and the node serves the connection as if it had accepted it. The id is only used to find the waiting client. It is
+//! not a credential, because TLS authenticates both sides.
 
 use std::{
     collections::BTreeMap,
@@ -23,14 +24,15 @@ pub(crate) const CALLBACK_GREETING: u8 = b'C';
 /// A random number that identifies one request for a callback.
 pub type CallbackId = [u8; 16];
 
-/// The callbacks of one port, in both directions. Clones share them.
+/// The state of one port's callbacks: the callbacks that this process has requested, and the callbacks that it answers. Clones share this
+/// state.
 #[derive(Clone)]
 pub struct Callbacks(Arc<Shared>);
 
 struct Shared {
-    /// The channels of this process that wait for a connection.
+    /// The callbacks that this process has requested and still waits for, by id.
     expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
-    /// Connections that this process has made, and that its server must serve.
+    /// Connections that this process has opened to answer a request for a callback, and that its server must serve.
     made: (Sender<Async<TcpStream>>, Receiver<Async<TcpStream>>),
 }
 
@@ -63,7 +65,7 @@ impl Callbacks {
         self.0.made.1.recv().await.expect("this value has the sender")
     }
 
-    /// Sends `id` to `requests`, and waits for the connection. The caller limits the time.
+    /// Sends `id` to `requests`, and waits for the connection. The caller must set a timeout.
     pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, String> {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
@@ -87,7 +89,7 @@ impl Callbacks {
     }
 }
 
-/// Removes a request when its channel no longer waits.
+/// When dropped, removes its request from `expected`, because nothing waits for that callback any more.
 struct Expecting<'a>(&'a Callbacks, CallbackId);
 
 impl Drop for Expecting<'_> {

@@ -1,7 +1,7 @@
-//! The client side: one connection to one address, made with the first call and made again after it breaks.
+//! The client side: one connection to one address. The first call opens the connection. If it breaks, the next call opens a new one.
 //!
 //! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts to connect, and
-//! later calls wait for that attempt. If it fails, all of them fail. An error names the address and the cause.
+//! later calls wait for that attempt. If the attempt fails, all waiting calls fail. An error names the address and the cause.
 
 use std::{
     future::Future,
@@ -78,8 +78,8 @@ struct Shared {
     address: Arc<str>,
     target: Target,
     limits: ChannelLimits,
-    /// How many attempts to connect have failed so far. A call that waited for the lock compares this number, to find out whether an
-    /// attempt failed in the meantime.
+    /// How many attempts to connect have failed so far. A call reads this number before and after it waits for the lock on `state`. If the
+    /// number has changed, another call's attempt has just failed.
     failures: AtomicU64,
     state: Mutex<State>,
 }
@@ -158,13 +158,13 @@ impl Channel {
         PeerClient::new(self.clone()).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
     }
 
-    /// The value that identifies this TLS connection; connects first if necessary. A signature that covers this value is valid
+    /// Returns the value that identifies this TLS connection, and connects first if necessary. A signature that covers this value is valid
     /// until the connection breaks.
     ///
     /// # Errors
     /// The address cannot be reached, or the channel uses a Unix domain socket.
     pub async fn session(&self) -> Result<Session, Status> {
-        // Box this future, as `call` does: the state of an attempt to connect is large, and would be part of the caller's future.
+        // Box this future, as `call` does. The future that connects is large, and without the box it would enlarge the caller's future.
         let connection = Box::pin(self.shared.open_connection()).await?;
         connection.session.ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
     }
@@ -344,7 +344,7 @@ impl Shared {
 }
 
 impl Connection {
-    /// Why a call failed: the error that ended the connection if it ended, else the call's own error.
+    /// Returns why a call failed. If the connection has ended, this is the error that ended it. Otherwise it is the call's own error.
     async fn cause(&self, error: &hyper::Error) -> String {
         let _ = with_timeout(CAUSE_WAIT, self.ended.end_receiver.recv()).await;
         self.ended.cause.get().cloned().unwrap_or_else(|| explain(error))
@@ -385,8 +385,8 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// The body of a request. It keeps the error that stopped it, for example a message above the size limit, so that the caller gets this
-/// error. hyper reports only a reset stream.
+/// The body of a request. If producing the body fails, for example because a message exceeds the size limit, this wrapper stores the error
+/// for the caller. hyper itself would report only that the stream was reset.
 struct RequestBody {
     body: Body,
     body_error: Arc<OnceLock<Status>>,

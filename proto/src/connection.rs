@@ -1,6 +1,6 @@
-//! One HTTP/2 connection of the server: passes requests from hyper to the service and the replies back, and counts the open requests.
+//! One HTTP/2 connection of the server: passes requests from hyper to the service, passes the replies back, and counts the open requests.
 //!
-//! A request is open until the last byte of its reply is sent or the caller is gone, so a connection with a stream never counts as idle.
+//! A request is open until the last byte of its reply is sent or the caller is gone, so a connection with an open stream is never idle.
 
 use std::{
     convert::Infallible,
@@ -38,11 +38,11 @@ const ANONYMOUS_LIMITS: Http2Limits =
 /// The largest number of open requests on a connection without a certificate; further ones are refused. A joining node sends one request at
 /// a time.
 const ANONYMOUS_REQUESTS_MAX: u32 = 4;
-/// How long a graceful shutdown may take after the connection had no open request for too long.
+/// The time limit for the graceful shutdown of a connection that has been idle for too long.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
-/// Serves requests until the peer closes the connection, the connection has no open request for too long, or another connection replaces
-/// it.
+/// Serves requests until the peer closes the connection, the connection is idle for too long, or the server evicts it to make room for
+/// another connection.
 pub(crate) async fn serve_connection<IO, S>(spawner: Spawner, io: IO, service: S, caller: Caller, place: Arc<Place>, limits: ServerLimits)
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -141,7 +141,8 @@ where
 }
 
 impl<S> Answerer<S> {
-    /// Why this request is refused, if it is. The server checks this before it reads the body, because the body is what takes memory.
+    /// Returns the reason to refuse this request, or `None` to accept it. The server checks this before it reads the body, because the body
+    /// is what takes memory.
     /// Requests between nodes pass even if no memory is left.
     fn refusal(&self, path: &str) -> Option<Refusal> {
         let is_anonymous = is_anonymous(&self.caller);
@@ -168,7 +169,8 @@ enum Refusal {
 }
 
 impl Refusal {
-    /// `disco-code` is the error code for programs. After "busy", clients try again or ask another node.
+    /// Builds the gRPC status. The metadata field `disco-code` holds a machine-readable error code. A client that gets the code `busy`
+    /// tries again or asks another node.
     fn status(self) -> Status {
         let (mut status, code) = match self {
             Refusal::NoMemory => (Status::resource_exhausted("this node has too little memory to accept requests now"), "busy"),

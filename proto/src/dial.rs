@@ -6,7 +6,8 @@ use smol::Async;
 
 use crate::explain::explain;
 
-/// Tries each address of the host. The error is a message for people that says why the last attempt failed. The caller limits the time.
+/// Tries each address of the host. The error is a human-readable message that says why the last attempt failed. The caller must set a
+/// timeout.
 pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
     let mut why = "no such host".to_owned();
     for address in resolve(address).await? {
@@ -22,7 +23,7 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
 }
 
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {
-    // Parse addresses directly: most targets are addresses, and a name lookup needs a thread.
+    // First try to parse the text as an IP address. Most targets are IP addresses, and a name lookup needs an extra thread.
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }

@@ -21,7 +21,7 @@ pub fn download(length: u64, chunks: impl Stream<Item = std::io::Result<Bytes>> 
     reply.expect("both headers are valid")
 }
 
-/// An error as plain text.
+/// Builds an error response with a plain-text body.
 pub fn refusal(status: http::StatusCode, why: &str) -> http::Response<Body> {
     let text = Bytes::from(format!("{why}\n"));
     let mut reply = download(text.len() as u64, futures_lite::stream::iter([Ok(text)]));

@@ -1,5 +1,8 @@
-//! Decides which connections of a port are closed when there are too many. It does no I/O: time is an argument, and `admission` closes the
-//! connections.
+//! Decides which connections of a port are closed when there are too many. This module does no I/O: the current time is an argument, and
+//! `admission` closes the connections.
+//! Each [`Stage`] of a connection has a limited number of slots, called places. A source is the network address that a caller connects
+//! from. A party is a group of connections that are counted together. A party's load is its number of connections at one stage. When a
+//! stage is full, the party with the highest load loses a connection first.
 
 use std::{
     cmp::Reverse,
@@ -9,13 +12,15 @@ use std::{
 
 use crate::source::Source;
 
-/// A connection is protected for this long after its handshake begins, and again after the handshake if the caller is unknown.
+/// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the connection is protected
+/// for this long again after the handshake.
 const NEW_FOR: Duration = Duration::from_secs(1);
 /// A member or an administrator without an open request counts as idle after this long.
 const IDLE: Duration = Duration::from_secs(5);
 /// How many sources of members and administrators are remembered.
 const REMEMBERED_SOURCES_MAX: usize = 96;
-/// This number is subtracted from the load of a remembered source. So members can reconnect even if unknown callers use very many sources.
+/// This credit is subtracted from the load of a remembered source, so that connections from there are preferred. This lets members
+/// reconnect even if unknown callers fill the port from many different sources.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
 /// The stages of a connection, in order.
@@ -34,9 +39,9 @@ pub(crate) enum Stage {
 /// Connections of one party are counted together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Party {
-    /// All callers that connect from one source and that the service has not given a number.
+    /// All callers from one source, except the callers that the service has identified.
     Source(Source),
-    /// One caller, by the number that the service gave it.
+    /// One identified caller. The number is the id that the service gave it.
     Caller(u64),
 }
 
@@ -81,14 +86,15 @@ struct Connection<T> {
     close_signal: T,
 }
 
-/// How well a connection is protected from being replaced. The party with the highest load loses a connection first; among its connections,
-/// those without protection go first. `connection_to_evict` defines the load.
+/// How well a connection is protected from eviction. The party with the highest load loses a connection first. Within that party,
+/// unprotected connections are closed first. `connection_to_evict` defines the load.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protection {
     None,
-    /// Only a connection of the same party, or of a party whose load is lower by at least 2, may replace this one.
+    /// A new connection may evict this connection only if both have the same party, or if the new connection's party has a load that is
+    /// lower by at least 2.
     New,
-    /// Only a connection of a party whose load is lower by at least 2 may replace this one.
+    /// A new connection may evict this connection only if the new connection's party has a load that is lower by at least 2.
     Busy,
 }
 
@@ -112,7 +118,7 @@ impl<T> Table<T> {
         Table { next: 0, open: BTreeMap::new(), remembered_sources: VecDeque::new() }
     }
 
-    /// Adds a connection. `source` is `None` for a Unix domain socket. Returns its number and the connections to close.
+    /// Adds a connection. `source` is `None` for a Unix domain socket. Returns the new connection's id, and the connections to close.
     pub fn accept(
         &mut self,
         source: Option<Source>,
@@ -150,7 +156,7 @@ impl<T> Table<T> {
     }
 
     /// Call this when the service does not know the caller any more. The connection stays open, so that the service can tell the caller the
-    /// reason, but other unknown callers can take its place.
+    /// reason. But from now on, other unknown callers can evict it.
     pub fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
             && let (Stage::Known, Some(source)) = (connection.stage, connection.source)
@@ -194,7 +200,8 @@ impl<T> Table<T> {
         self.open.get(&id).map_or(0, |connection| connection.requests_open)
     }
 
-    /// When a connection will have been idle for too long: after `idle` for a known caller that has sent a request, else after `first`.
+    /// Returns the time at which the connection will have been idle for too long. The limit is `idle` for a known caller that has sent a
+    /// request, and `first` for all other callers.
     pub fn idle_deadline(&self, id: u64, first: Duration, idle: Duration, now: Instant) -> Option<Instant> {
         let connection = self.open.get(&id)?;
         let limit = if connection.has_sent_request && connection.stage == Stage::Known { idle } else { first };

@@ -1,7 +1,7 @@
-//! Turns a connection error into a short text for people.
+//! Turns a connection error into a short, human-readable text.
 //!
-//! The cause is the last error of a chain (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. So the text
-//! contains only the last error.
+//! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. The innermost
+//! error is the cause, so the text contains only that error.
 
 use std::{error::Error, io};
 
@@ -23,8 +23,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
             return explain_io(io);
         }
-        // `source()` of an io::Error skips the wrapped error, because io::Error prints that error's text as its own. So get the wrapped
-        // error with `get_ref`.
+        // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get the wrapped error with `get_ref`.
         let inner = cause.downcast_ref::<io::Error>().and_then(|e| e.get_ref()).map(|e| e as &(dyn Error + 'static));
         match inner.or_else(|| cause.source()) {
             Some(next) => cause = next,

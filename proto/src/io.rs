@@ -1,9 +1,9 @@
 //! Connects smol's sockets, timers and executor to hyper.
 //!
 //! For a read, hyper passes a buffer that may be uninitialised, but `AsyncRead` of the crate `futures` needs an initialised buffer.
-//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. A buffer per connection
-//! would take memory for as long as the connection lives. A read is complete when its poll returns, so one buffer per thread is enough for
-//! all connections: each read fills this buffer, then copies the received bytes to hyper's buffer.
+//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. This adapter reads into an
+//! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. One such buffer per connection would take memory
+//! for as long as the connection lives. But the buffer is needed only during a poll, so all connections of a thread share one buffer.
 
 use std::{
     cell::Cell,
@@ -43,14 +43,15 @@ where
 /// Reads at most `wanted` bytes into this thread's buffer, and passes them to `take`.
 ///
 /// # Errors
-/// As the stream's own reads.
+/// Returns the error of the stream's read.
 pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
     cx: &mut Context<'_>,
     wanted: usize,
     take: impl FnOnce(&[u8]),
 ) -> Poll<io::Result<usize>> {
-    // Take the buffer out instead of borrowing it: a nested read then gets a new buffer and does not panic.
+    // Move the buffer out of the cell instead of borrowing it. If the stream's read calls this function again, the inner call gets a new
+    // buffer, where a second borrow would panic.
     let mut scratch = SCRATCH.take();
     scratch.resize(SCRATCH_BYTES, 0);
     let read = Pin::new(stream).poll_read(cx, &mut scratch[..wanted.min(SCRATCH_BYTES)]);

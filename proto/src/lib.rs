@@ -1,10 +1,10 @@
 //! The network protocol: gRPC over HTTP/2 over mutual TLS 1.3, on smol.
 //!
 //! tonic generates the clients and servers, hyper speaks HTTP/2, and rustls (with ring) speaks TLS. tonic's own transport would
-//! need tokio's runtime and its memory, so this crate has its own: `io` connects smol to hyper, `server` accepts connections,
-//! `eviction` decides which of them are closed when there are too many, `channel` connects and reconnects, `routes` finds the service of a
-//! request, and `tls` has the settings. This crate does not decide who may connect: its users pass the verifiers in, and get the caller's
-//! certificate with each request.
+//! need tokio's runtime and its memory, so this crate has its own transport. `io` connects smol to hyper. `server` accepts connections, and
+//! `eviction` decides which connections to close when there are too many. `channel` connects and reconnects. `routes` finds the service for
+//! a request. `tls` has the TLS settings. This crate does not decide who may connect: the code that uses it provides the certificate
+//! verifiers, and gets the caller's certificate with each request.
 
 #![forbid(unsafe_code)]
 

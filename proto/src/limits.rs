@@ -7,13 +7,13 @@ use crate::{callback::Callbacks, tls::Session};
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
 pub struct ServerLimits {
-    /// Connections of callers that the service knows.
+    /// The most connections from known callers (see `identify_caller`).
     pub connections_max: usize,
-    /// Connections that have not sent a complete ClientHello yet.
+    /// The most connections that have not sent a complete ClientHello yet.
     pub awaiting_client_hello_max: usize,
-    /// TLS handshakes at the same time.
+    /// The most TLS handshakes at the same time.
     pub handshakes_max: usize,
-    /// Connections that are served although the server does not know the caller.
+    /// The most connections from unknown callers that are served after the handshake.
     pub unknown_callers_max: usize,
     /// Tells which callers the server knows.
     pub identify_caller: IdentifyCaller,
@@ -23,11 +23,12 @@ pub struct ServerLimits {
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Open requests on one connection. Callers without a certificate may have fewer.
+    /// The most open requests on one connection. A lower, fixed limit applies to callers without a certificate.
     pub streams_per_connection_max: u32,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
-    /// Close a connection after this long without an open request, if it has never sent a request or the server does not know the caller.
+    /// The idle timeout for connections that have never sent a request, and for connections of unknown callers. A connection is idle while
+    /// it has no open request.
     pub first_request_timeout: Duration,
     /// Like `first_request_timeout`, for known callers that have sent a request.
     pub idle_timeout: Duration,
@@ -65,7 +66,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes a connection that carries links between services, and not requests. The greeting is not read yet.
+/// Takes a connection that carries links between services, and not requests. The byte `LINK_GREETING` has not been read from the socket
+/// yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 
@@ -137,7 +139,8 @@ impl Default for ServerLimits {
 /// Who sent a request. Every request has a `Caller` in its extensions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The certificate (DER) whose key the caller proved to have. `None`: the caller showed no certificate, or used a Unix domain socket.
+    /// The caller's certificate (DER). The caller has proved that it has the private key. `None`: the caller showed no certificate, or used
+    /// a Unix domain socket.
     pub certificate: Option<Arc<[u8]>>,
     /// `host:port`, or `control.sock`.
     pub address: String,

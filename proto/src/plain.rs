@@ -9,7 +9,7 @@ impl fmt::Debug for v1::SecretSet {
     }
 }
 
-/// A node's orders contain the secrets of its tasks.
+/// The field `orders` tells a node which tasks to run, and contains the secrets of these tasks.
 impl fmt::Debug for v1::ReportReply {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ReportReply").field("leader", &self.leader).field("managers", &self.managers).finish_non_exhaustive()

@@ -58,8 +58,8 @@ impl Listener {
         Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
     }
 
-    /// Listens on a socket file that only its owner may use. It replaces a file that an earlier process left, so the caller must
-    /// hold the lock of the folder.
+    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left. So the caller
+    /// must hold the folder's lock, which proves that the earlier process has ended.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -102,7 +102,8 @@ where
                     Err(error) => accept_failed(error).await?,
                 }
             }
-            // Let other tasks run: while connections arrive faster than this loop accepts them, accept(2) never waits.
+            // Yield explicitly, so that other tasks can run. During a flood of connections, accept(2) never has to wait, so this loop would
+            // never yield by itself.
             yield_now().await;
         },
         Listener::Unix(listener) => loop {
@@ -114,7 +115,8 @@ where
     }
 }
 
-/// The next connection that this process has made for a caller, and the caller's address.
+/// Waits for the next callback: a connection that this process has opened because a caller asked for it (see `callback`). Returns the
+/// connection and the caller's address.
 async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, SocketAddr)> {
     loop {
         let socket = limits.callbacks.next_made().await;
@@ -125,8 +127,9 @@ async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, S
     }
 }
 
-/// accept(2) also returns errors of the connection that it was about to return, and fails when there are no free file descriptors, as
-/// during an attack. In both cases, the server continues to listen.
+/// Handles an error of accept(2), and returns it only if the listening socket itself is broken. Other errors concern only the new
+/// connection, or mean that there are no free file descriptors, as during an attack. After these errors, the server pauses and continues to
+/// listen.
 async fn accept_failed(error: io::Error) -> io::Result<()> {
     if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotConnected) {
         return Err(error);
@@ -158,8 +161,8 @@ where
         let (spawner, service, limits) = (self.spawner.clone(), self.service.clone(), self.limits.clone());
         let deadline = Instant::now() + limits.handshake_timeout;
         let serving = async move {
-            // A future takes memory for its largest state from the start, and most connections of an attack end at this line. So the later
-            // steps are boxed, and take memory only when they begin.
+            // A future is allocated with the size of its largest state. During an attack, most connections never get past this first step.
+            // So the later steps are boxed, and take memory only when they begin.
             match until_evicted(&place, deadline, purpose_of(&socket)).await {
                 Ok(Purpose::Requests) => {}
                 Ok(Purpose::Link) => {

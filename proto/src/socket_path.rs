@@ -1,4 +1,5 @@
-//! Short paths for socket files in deep folders: a socket's path may have 107 bytes (unix(7), `sun_path`), a file's path 4095.
+//! Provides short paths for socket files in deeply nested folders. The path of a socket may have only 107 bytes (unix(7), `sun_path`),
+//! although the path of a file may have 4095.
 //!
 //! On Linux, an open folder can be reached through the path of its file descriptor (in `/proc`), which is short.
 

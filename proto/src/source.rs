@@ -1,8 +1,9 @@
-//! Tells callers apart by their network address.
+//! Distinguishes callers by their network address.
 
 use std::net::IpAddr;
 
-/// One IPv4 address, or the /64 network of an IPv6 address, because a host can usually use every address of its /64 (RFC 6177).
+/// Where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address. A whole /64 is one source because a single host
+/// can usually use all of its addresses (RFC 6177).
 /// An IPv4 address written as IPv6 (`::ffff:10.0.0.1`) counts as the IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source(u128);
@@ -12,7 +13,8 @@ impl Source {
     pub fn of(address: IpAddr) -> Source {
         Source(match address.to_canonical() {
             IpAddr::V4(address) => address.to_ipv6_mapped().to_bits(),
-            // The lower 64 bits of an IPv6 source are zero, and those of a mapped IPv4 address never are, so the two kinds cannot collide.
+            // The lower 64 bits of an IPv6 source are zero, but the lower 64 bits of a mapped IPv4 address are never all zero. So the two
+            // kinds cannot collide.
             IpAddr::V6(address) => address.to_bits() >> 64 << 64,
         })
     }

@@ -1,4 +1,5 @@
-//! The TLS settings: version 1.3 and HTTP/2 only, no resumption. Both sides show a certificate, but a joining node has none yet.
+//! The TLS settings: version 1.3 and HTTP/2 only, no resumption. Both sides present a certificate, except for a joining node, which has
+//! none yet.
 //!
 //! Resumption would keep tickets and session caches in memory, and would let a revoked node return without showing its
 //! certificate. The verifiers, which callers of this crate pass in, decide who may connect.
@@ -15,7 +16,7 @@ use rustls::{
     version::TLS13,
 };
 
-/// The DNS name in every node's certificate. The node's identity is the URI name beside it.
+/// The DNS name in every node's certificate. A URI name in the same certificate identifies the individual node.
 pub const SERVER_NAME: &str = "node.disco";
 /// A second DNS name, which only the server certificates of managers have.
 pub const MANAGER_NAME: &str = "manager.disco";
@@ -23,7 +24,8 @@ pub const MANAGER_NAME: &str = "manager.disco";
 /// Label for a value that only the two ends of a connection can derive (RFC 8446, 7.5).
 const SESSION_LABEL: &[u8] = b"EXPORTER-disco-join";
 
-/// Identifies this connection to its two ends. A signature over this value is not valid on any other connection.
+/// A value that identifies one TLS connection, and that only its two ends know. A signature over this value is not valid on any other
+/// connection.
 pub type Session = [u8; 32];
 
 pub(crate) fn session_of<Data>(connection: &ConnectionCommon<Data>) -> Session {

@@ -1,11 +1,11 @@
-"""A test cloud: moto, which simulates AWS and checks signatures here, behind a proxy of ours (proxy.py), and a metadata service.
+"""A test cloud. It consists of moto (an AWS simulator, which checks signatures here), a proxy (proxy.py) and a metadata service.
 
 This program starts all parts on loopback addresses of their own and creates four users. Then it prints the environment variables
 that a client needs, one NAME=value per line, and `ready`. It ends, with all parts, when its standard input ends.
 
   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in docs/aws.md
   ADMIN_..., NOBODY_...                      credentials of a user with all permissions, and of one without any
-  PASSER_...                                 credentials of a user for `role: "name"`: the only permission for IAM is iam:PassRole
+  PASSER_...                                 credentials for clusters with the option `role`: their only IAM permission is iam:PassRole
   AWS_REGION, AWS_DEFAULT_REGION             the region of all parts
   AWS_ENDPOINT_URL_EC2, AWS_ENDPOINT_URL_IAM the proxy
   CLOUD_ORDERS                               the address at which tests control the proxy
@@ -44,7 +44,8 @@ def die_with_parent():
 def start_moto(host, folder):
     images = [{**IMAGE, **image} for image in json.loads((HERE / "images.json").read_text())]
     (folder / "images.json").write_text(json.dumps(images))
-    # moto does not check the first three calls: they create the administrator's credentials. It checks all later calls.
+    # moto must not authenticate the first three calls, because they create the administrator's credentials. It authenticates all later
+    # calls.
     environment = os.environ | {
         "INITIAL_NO_AUTH_ACTION_COUNT": "3", "MOTO_AMIS_PATH": str(folder / "images.json"), "MOTO_ENABLE_AMI_VALIDATION": "1",
         "MOTO_ENABLE_KEYPAIR_VALIDATION": "1", "MOTO_EC2_ENABLE_INSTANCE_TYPE_VALIDATION": "1",
@@ -80,7 +81,7 @@ def allow(*actions):
 
 
 def policy(names_role=False):
-    """The policy in docs/aws.md, without conditions and names of resources, because moto checks permissions only for `*`."""
+    """The policy in docs/aws.md, without its conditions and resource names: moto checks permissions only for the resource `*`."""
     document = json.loads((HERE / "policy.json").read_text())
     for statement in document["Statement"]:
         statement["Resource"] = "*"

@@ -56,7 +56,7 @@ def mount_disk(folder, base, hidden):
         if not place.exists():
             place.mkdir(parents=True)
             os.setxattr(place, "trusted.overlay.opaque", b"y")
-    # Copy the files. They cannot be another layer, because overlayfs refuses a layer that is inside another one.
+    # Copy Debian's files. They cannot be a lower layer: they are inside the lower layer `/`, and overlayfs refuses nested layers.
     subprocess.run(["cp", "-a", "--reflink=auto", f"{base}/.", upper], check=True)
     mount_over(upper, work, root)
 
@@ -446,7 +446,7 @@ class Init:
 
 
 def take_control_group(folder):
-    """Creates a control group for this machine and enters it. The machine sees it as the root group. `machine` removes it in the end."""
+    """Creates a control group for this machine and enters it. The machine sees it as the root group. `machine` removes it later."""
     mounts = [line.split() for line in pathlib.Path("/proc/self/mounts").read_text().splitlines()]
     top = next((pathlib.Path(words[1]) for words in mounts if words[2] == "cgroup2"), None)
     if top is None:

@@ -1,6 +1,6 @@
 """Runs a test machine (`machine`) for every running instance of moto, and gives each one addresses that work.
 
-moto invents addresses, which lead nowhere or to foreign machines. So this module replaces each of them by a loopback address:
+moto, the AWS simulator, invents addresses that are unreachable or belong to strangers. This module replaces each with a loopback address:
 
   - A private address is the address of the machine itself.
   - At a public address, elastic or not, a `Forwarder` forwards connections to the machine that has this address now. The machine's
@@ -16,14 +16,14 @@ import imds
 
 HERE = pathlib.Path(__file__).resolve().parent
 PORTS = (22, 5080)
-# Nodes with loopback addresses serve visitors at 127.0.0.1, and only the first one gets these ports.
+# Nodes with loopback addresses serve visitors at 127.0.0.1, so only the first node can listen on these ports.
 WEB = (80, 443)
 FOLDERS = "disco-cloud-machines-"
 ADDRESSES = {"privateIpAddress", "ipAddress", "publicIp", "publicIpAddress"}
 
 
 class Machine:
-    """The machine of one instance. A thread of its own carries out its orders one after the other."""
+    """The machine of one instance. Its own thread runs its orders (start, stop, remove) one after the other."""
 
     def __init__(self, machines, id, address, arguments):
         self.machines, self.id, self.address, self.arguments = machines, id, address, arguments
@@ -158,13 +158,13 @@ class Machines:
         with self.lock:
             if loopback not in self.forwarders:
                 self.forwarders[loopback] = [Forwarder(self, address, loopback, port) for port in PORTS]
-                # Another program may have these ports at all addresses. Most tests need no visitors.
+                # Ignore errors: another program may already listen on these ports at all addresses, and most tests do not need the ports.
                 with contextlib.suppress(OSError):
                     self.forwarders[loopback] += [Forwarder(self, address, loopback, port) for port in WEB]
         return loopback
 
     def address_behind(self, public, port, caller):
-        """The address of the machine that has this public address of moto now; None if its security groups do not allow the caller."""
+        """Returns the address of the machine that now has moto's address `public`, or None if its security groups block the caller."""
         root = self.proxy.ask_all({"Action": "DescribeInstances"})
         for item in root.iter("item"):
             if item.findtext("ipAddress") == public and item.findtext("instanceState/name") == "running":

@@ -1,4 +1,6 @@
-"""Checks whether a role may launch an instance. moto checks only the action; EC2 checks each resource of the launch, with conditions.
+"""Checks whether a role may launch an instance.
+
+moto, the AWS simulator, checks only the action. The real EC2 also checks each resource of the launch and the policy's conditions.
 
 The rules are in the Service Authorization Reference, "Actions, resources, and condition keys for Amazon EC2", at RunInstances.
 """

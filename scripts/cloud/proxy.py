@@ -1,10 +1,10 @@
-"""A proxy in front of moto that behaves like the real EC2 where moto does not: slow, with outdated answers, and busy.
+"""A proxy in front of moto, the AWS simulator. The proxy adds behaviour of the real EC2, such as delays, stale answers and throttling.
 
 It forwards most requests unchanged, so that moto can check their signatures. It adds:
 
   - A client token makes RunInstances idempotent. The same token with other parameters is the error IdempotentParameterMismatch.
   - If the client's clock is wrong by more than five minutes, the error is RequestExpired.
-  - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (EC2 promises no limit; 30 s happen.)
+  - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (On EC2, the lag can be 30 s or more.)
   - Lists have pages, even if moto returns the whole list. The setting `page` limits the size of a page.
   - Error codes and fingerprints have EC2's form where moto uses another one.
   - A role can launch only what its policies allow (policies.py).
@@ -100,9 +100,9 @@ class Faults:
     """The faults that a test ordered, and how often each one still happens."""
 
     # throttle: the request is refused because of too many requests, and changes nothing.
-    # error_before, error_after: the answer is a server error; the request was not carried out, or it was.
-    # lose_request, lose_reply: the connection ends without an answer; the request was not carried out, or it was.
-    # slow, late: the answer comes after `seconds`; the request is carried out at the end of this time, or at its beginning.
+    # error_before, error_after: the answer is a server error. Only with error_after is the request carried out.
+    # lose_request, lose_reply: the connection ends without an answer. Only with lose_reply is the request carried out.
+    # slow, late: the answer comes after `seconds`. `slow` carries out the request after this delay, `late` before it.
     # refuse: the request is refused with `code` and the HTTP status `status` (400 by default), and changes nothing.
     # pretend: the answer is an empty JSON object with the status 200, but the request changes nothing.
     KINDS = ("throttle", "error_before", "error_after", "lose_request", "lose_reply", "slow", "refuse", "late", "pretend")
@@ -269,8 +269,8 @@ class Proxy:
         return key, secret, token, expires
 
     def may_not_launch(self, request):
-        """The first resource of a launch that the role's policies do not allow. None if all are allowed, or if the signature is
-        wrong, which moto refuses."""
+        """The first resource of a launch that the role's policies do not allow. None if all are allowed. Also None if the signature
+        is wrong, because moto then refuses the request."""
         documents, credentials = self.policies.get(self.roles.get(request.key)), self.known.get(request.key)
         if documents is None or not request.has_signature_of(credentials):
             return None
@@ -295,8 +295,8 @@ class Proxy:
         return self.signed(credentials, request.region, {**request.form, part: json.dumps(document)}, request.service)
 
     def without_page(self, request):
-        """The same request without NextToken, because moto does not know the pages that this proxy makes. The sender's credentials
-        sign it again."""
+        """The same request without NextToken, because moto does not know the pages that this proxy makes. The new request
+        is signed with the sender's credentials."""
         credentials = self.known.get(request.key)
         if not credentials or not request.has_signature_of(credentials):
             return request

@@ -1,6 +1,6 @@
 //! The client: signs requests, sends them, repeats them if necessary, and reads the answers.
 //!
-//! Calls of the client block, and the client starts no threads. It stores two short addresses, the last credentials and one idle
+//! Calls of the client block, and the client starts no threads. It stores the services' addresses, the last credentials and one idle
 //! connection. Clones share this data.
 
 use crate::{
@@ -27,8 +27,8 @@ const EC2_VERSION: &str = "2016-11-15";
 const IAM_VERSION: &str = "2010-05-08";
 /// Credentials are renewed this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
-/// EC2 refuses requests from a clock that is wrong by more than five minutes. If the difference is smaller than this constant, the clock
-/// was not the reason for a refusal.
+/// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two clocks differ by less than this constant, the
+/// client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
 /// Maximum number of pages that the client reads of one listing: ten thousand items.
 const PAGES_MAX: u32 = 100;
@@ -113,7 +113,7 @@ impl Builder {
         self
     }
 
-    /// Certificates (PEM) that https trusts instead of Mozilla's list.
+    /// Trusts these root certificates (PEM) for https, instead of Mozilla's list.
     pub fn trusted_roots(mut self, pem: impl Into<Vec<u8>>) -> Builder {
         self.roots = Some(pem.into());
         self
@@ -395,8 +395,7 @@ impl Client {
         shifted.unwrap_or(now)
     }
 
-    /// Returns whether the service's clock differs from this machine's clock so much that the service refused the request because of it. If
-    /// so, the client uses the service's time from now on.
+    /// Switches the client to the service's time if the client's time is wrong enough to explain a refusal. Returns whether it did so.
     fn set_clock(&self, service_time: SystemTime) -> bool {
         if secs_between(self.now(), service_time).abs() < SKEW_MIN_SECS {
             return false;
@@ -416,7 +415,7 @@ impl Client {
         }
         match self.shared.source.credentials() {
             Ok(fresh) => Ok(cached.insert(fresh).clone()),
-            // The old credentials are still valid for a while, and the next call asks again.
+            // Renewal has failed. Use the old credentials if they have not expired yet. The next call tries to renew them again.
             Err(error) => cached.clone().filter(|known| is_valid_at(known, now)).ok_or(error),
         }
     }
@@ -427,8 +426,9 @@ fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
     to.duration_since(from).map_or_else(|error| -secs(error.duration()), secs)
 }
 
-/// Reads `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other answer, the error contains the HTTP status. Route 53 puts
-/// its reasons for refusing a change into `<Messages>`. EC2 Instance Connect answers in JSON, with the code in `__type`.
+/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other
+/// answer, the error contains the HTTP status. Route 53 puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect
+/// answers in JSON, with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));

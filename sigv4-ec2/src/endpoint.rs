@@ -3,7 +3,7 @@
 //! Each region belongs to a partition, and partitions have different accounts and domains. The names are those of AWS's
 //! "endpoints.json". The first letters of a region's name tell its partition, so new regions need no change here.
 
-/// The address of a service, and the names for the signature.
+/// The address of a service, together with the region and the service name that a signature needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Endpoint {
     /// The whole address, with a path.
@@ -65,8 +65,8 @@ pub(crate) fn iam(region: &str, custom: Option<&str>) -> Endpoint {
     Endpoint { url, region: partition.iam_region.to_owned(), service: "iam" }
 }
 
-/// Route 53 has one address and one region for all zones. Partitions other than `aws` have different ones. `custom` replaces the address,
-/// but not the region.
+/// Route 53 has one address and one region for all zones. This function returns those of the partition `aws`, and does not support other
+/// partitions. `custom` replaces the address, but not the region.
 pub(crate) fn route53(custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(|| "https://route53.amazonaws.com/".to_owned(), with_path);
     Endpoint { url, region: "us-east-1".to_owned(), service: "route53" }
@@ -78,7 +78,7 @@ fn with_path(url: &str) -> String {
     if rest.contains('/') { url.to_owned() } else { format!("{url}/") }
 }
 
-/// Only letters, digits and dashes, because a region becomes part of a host name.
+/// Checks that the text has only lower-case letters, digits and dashes, because a region becomes part of a host name.
 pub(crate) fn is_region(region: &str) -> bool {
     let fits = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=40).contains(&region.len()) && region.bytes().all(fits) && !region.starts_with('-') && !region.ends_with('-')

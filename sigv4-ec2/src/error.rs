@@ -16,7 +16,7 @@ pub enum Error {
         status: u16,
         /// The kind of error.
         code: ErrorCode,
-        /// The message for people. It has at most 2 KiB and never contains the client's secrets.
+        /// The human-readable message. It has at most 2 KiB and never contains the client's secrets.
         message: String,
         /// The id that Amazon's support asks for.
         request_id: Option<String>,

@@ -5,7 +5,7 @@
 use crate::{Filter, Tags};
 use std::fmt::Write as _;
 
-/// Builds the body of a request. Options without a value are left out, because EC2 treats an empty value as a value.
+/// Builds the body of a request. Options without a value are left out, because EC2 does not treat an empty value as missing.
 #[derive(Clone)]
 pub(crate) struct Form {
     action: &'static str,

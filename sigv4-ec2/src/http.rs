@@ -1,7 +1,7 @@
 //! Sends one request and reads one answer: a text of limited length.
 //!
 //! Every wait has a limit. Redirects are not followed, because a signature is valid for one address only. Buffers are small,
-//! because a caller may have only a few megabytes.
+//! because a caller may have only a few megabytes of memory.
 
 use crate::{Error, endpoint::Endpoint, form::Form, sign::FORM, sign::Signed, time::parse_http_date, unreachable::is_unreachable};
 use std::time::{Duration, SystemTime};
@@ -49,8 +49,8 @@ pub(crate) struct Answer {
 /// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; by default, these are Mozilla's. `time_limit` is the time limit
 /// for a call with all its attempts, so it also limits each attempt.
 ///
-/// The limits are settings of the agent and not of each request, because ureq shares its TLS state only between requests without their own
-/// settings. For a request with its own settings, ureq would read all CA certificates again.
+/// The time limits are set on the agent and not on each request. If a request has its own settings, ureq does not reuse the agent's TLS
+/// state, and would read all CA certificates again.
 pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent, Box<dyn std::error::Error + Send + Sync>> {
     let mut tls = TlsConfig::builder();
     if let Some(pem) = roots {

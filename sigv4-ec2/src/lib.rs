@@ -2,7 +2,7 @@
 //!
 //! Amazon's own client brings an asynchronous runtime and tens of megabytes of code for hundreds of operations. A Disco node takes only
 //! a few megabytes and needs about ten of these operations. They use EC2's Query API: the client posts a form, signed with Signature
-//! Version 4, and the answer is XML. This crate signs with Amazon's own `aws-sigv4`, tested with Amazon's published vectors. Its
+//! Version 4, and the answer is XML. This crate signs with Amazon's own `aws-sigv4`, tested with Amazon's published vectors. The client's
 //! calls block, so the caller provides the thread.
 //!
 //! ```no_run
@@ -33,7 +33,7 @@
 //!   repeated launch has the same client token.
 //! - If this machine's clock is wrong by more than EC2 accepts, the client uses the service's time.
 //! - The size of answers and messages and the number of pages are limited. No error, `Debug` output or log contains a secret.
-//! - [`ErrorCode`] tells errors apart and keeps the service's own code: [`Error::is_not_found`],
+//! - [`ErrorCode`] keeps the service's own error code. These methods classify errors: [`Error::is_not_found`],
 //!   [`Error::is_duplicate`], [`ErrorCode::is_capacity`], [`Error::is_ambiguous`].
 //!
 //! ```

@@ -1,8 +1,8 @@
 //! Public keys, and the fingerprints that EC2 shows for them.
 //!
-//! EC2 writes fingerprints in two ways ("Verify the fingerprint of your key pair", EC2 User Guide): for an imported RSA key, MD5 of the key
-//! in DER as colon-separated hex; for ED25519, SHA-256 in base64. With this code, the caller can check before a launch that a key pair in
-//! EC2 still contains the caller's own key.
+//! EC2 has two formats for fingerprints ("Verify the fingerprint of your key pair", EC2 User Guide). For an imported RSA key, the
+//! fingerprint is the MD5 of the key's DER encoding, in colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. With this
+//! code, the caller can check before a launch that a key pair in EC2 still contains the caller's own key.
 
 use base64::{
     Engine as _,
@@ -33,7 +33,7 @@ pub struct PublicKeyError {
     reason: String,
 }
 
-/// The longest line that is read. An RSA key of 16,384 bits has 2,800 letters.
+/// The longest line that is read. An RSA key of 16,384 bits has 2,800 characters.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
 impl PublicKey {
@@ -110,7 +110,7 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// RFC 5280's SubjectPublicKeyInfo around RFC 8017's RSAPublicKey.
+/// Encodes an RSA key in DER: a SubjectPublicKeyInfo (RFC 5280) that contains an RSAPublicKey (RFC 8017).
 fn rsa_der(modulus: &[u8], exponent: &[u8]) -> Vec<u8> {
     // SEQUENCE { OID rsaEncryption (1.2.840.113549.1.1.1), NULL }
     const ALGORITHM: [u8; 15] = [0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00];

@@ -1,7 +1,7 @@
 //! Reads the values that are needed from the Query API's answer (XML).
 //!
-//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped, because AWS adds some every month. A
-//! missing element that is required becomes an error that names it.
+//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped, because AWS adds some every month. If a
+//! required element is missing, the error names that element.
 
 use crate::{Error, Tags};
 use roxmltree::{Document, Node, ParsingOptions};

@@ -17,9 +17,9 @@ use std::{
 use ureq::{Agent, tls::TlsConfig};
 
 const STYLE: Style = Style { encode_path_twice: false, normalize_path: false, body_digest_header: true, sign_session_token: true };
-/// Enough for 16 MiB at 30 kB a second.
+/// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
-/// The waits before the second attempt and the later ones, in seconds.
+/// The pauses before the second, third and fourth attempts, in seconds.
 const WAITS: [u64; 3] = [1, 3, 9];
 /// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page, and of an error response.
 const PAGE: u32 = 200;

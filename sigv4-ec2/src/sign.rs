@@ -1,7 +1,7 @@
 //! Signature Version 4 (AWS General Reference, "Signing AWS API requests"), in headers.
 //!
-//! AWS refuses a wrong signature, but a valid signature over the wrong data would be a security hole. So Amazon's own code (`aws-sigv4`)
-//! computes the signature.
+//! This crate lets Amazon's own code (`aws-sigv4`) compute the signature, because a mistake could go unnoticed. AWS refuses a wrong
+//! signature, but it would accept a valid signature over the wrong data, and that would be a security hole.
 
 use crate::Credentials;
 use aws_credential_types::Credentials as AwsCredentials;

@@ -138,7 +138,7 @@ fn the_error_for_an_invalid_answer_contains_no_secret() {
     }
 }
 
-/// Each page arrives within the time limit, but not all pages together. So the time limit must end the call.
+/// Each page arrives within the time limit, but all pages together take longer. The limit applies to the whole call, so the call must fail.
 #[test]
 fn slow_pages_share_the_time_limit_of_one_call() {
     let address = serve(|mut stream| {
@@ -220,7 +220,7 @@ fn https_works_only_with_a_certificate_of_a_trusted_ca() {
     assert!(builder(format!("https://{address}")).trusted_roots("").build().is_err());
 }
 
-/// The first metadata service refuses only the first request for a token, the second one refuses all requests.
+/// Tests two metadata services. One is busy only for the first request for a token. The other is busy for all requests.
 #[test]
 fn a_busy_metadata_service_is_asked_again_and_not_treated_as_missing() {
     for (status, found) in [("503 Busy", true), ("503 Always", false)] {

@@ -131,7 +131,7 @@ fn all_published_signatures_are_reproduced() {
 
 #[test]
 fn a_path_is_encoded_twice_where_the_service_wants_it() {
-    // These two cases have no context. Their signed requests show the key, the time, the region and the service.
+    // These two cases have no `context.json`. Their signed requests show the key, the time, the region and the service.
     let scopes = [
         ("double-encode-path", "us-east-1", "service", "2015-08-30T12:36:00Z"),
         ("double-url-encode", "us-east-2", "lambda", "2021-05-11T15:40:45Z"),

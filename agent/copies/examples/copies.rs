@@ -10,7 +10,7 @@
 use disco_copies::{Folder, Options, Secret, check, copy, create, restore, snapshots};
 use std::{env, error::Error, time::Duration};
 
-/// Only for measurements: everybody knows it.
+/// This secret is public, so use it only for measurements.
 const SECRET: Secret = Secret([0; 32]);
 
 fn main() -> Result<(), Box<dyn Error>> {

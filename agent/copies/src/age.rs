@@ -1,8 +1,9 @@
-//! A file under a passphrase in the format of [age](https://c2sp.org/age), version 1, so that `age -d` opens it without Disco.
+//! Encrypts and decrypts files with a passphrase. The files have the format of [age](https://c2sp.org/age), version 1, so that `age -d`
+//! opens them without Disco.
 //!
 //! The header has a random file key, encrypted with a key that scrypt derives from the passphrase. scrypt needs 256 MB of memory, which a
-//! node does not have. So the person's machine makes the header once, and nodes use it for many files. This is safe, because the key of
-//! each file's content is derived from the file key and a new random nonce.
+//! node does not have. So the user's machine creates the header once, and nodes reuse the header for many files. This is safe, because the
+//! key of each file's content is derived from the file key and a new random nonce.
 
 use crate::seal::random;
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD as BASE64};
@@ -15,7 +16,7 @@ use ring::{
 pub const FIRST_LINE: &str = "age-encryption.org/v1\n";
 /// The logarithm of scrypt's parameter N, as `age` chooses it: 256 MB, and about a second.
 pub const WORK: u8 = 18;
-/// A file must not make its reader use more than 1 GB.
+/// The highest work factor that is accepted in a file. The limit keeps a file from making scrypt use more than 1 GB of memory.
 const WORK_MAX: u8 = 20;
 const CHUNK_BYTES: usize = 64 * 1024;
 const TAG_BYTES: usize = 16;
@@ -23,10 +24,10 @@ const TAG_BYTES: usize = 16;
 /// Why a file cannot be decrypted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AgeError {
-    /// The header is not that of a file with a passphrase.
+    /// The file does not begin with the header of a passphrase-encrypted `age` file.
     #[error("it is not a file of `age` with a passphrase")]
     Format,
-    /// A wrong passphrase and a damaged header cannot be told apart.
+    /// The passphrase is wrong, or the header is damaged. The two cases cannot be distinguished.
     #[error("the passphrase is wrong")]
     Passphrase,
     /// Bytes were changed, added or cut off.
@@ -34,15 +35,15 @@ pub enum AgeError {
     Damaged,
 }
 
-/// A header and the file key in it. This value encrypts and decrypts files without the passphrase, so it must stay as secret as their
-/// content.
+/// A header and the file key in it. This value encrypts and decrypts files without the passphrase, so it must be kept as secret as the
+/// content of those files.
 pub struct Key {
     file_key: [u8; 16],
     header: Vec<u8>,
 }
 
 impl Key {
-    /// A new key for this passphrase. `work`: see [`WORK`]; 1 to 20.
+    /// Creates a key for this passphrase. `work` is scrypt's work factor (see [`WORK`]), from 1 to 20.
     pub fn new(passphrase: &[u8], work: u8) -> Key {
         let (mut file_key, mut salt) = ([0; 16], [0; 16]);
         random(&mut file_key);
@@ -53,7 +54,7 @@ impl Key {
         Key { file_key, header: format!("{signed} {}\n", BASE64.encode(mac)).into_bytes() }
     }
 
-    /// The key of this file.
+    /// Reads the key from the header of `file`, using the passphrase.
     ///
     /// # Errors
     /// The header cannot be read, or the passphrase is wrong.
@@ -70,7 +71,7 @@ impl Key {
         [&self.file_key[..], &self.header].concat()
     }
 
-    /// `None`: these bytes are not from [`Key::to_bytes`].
+    /// Parses a stored key. Returns `None` if the bytes were not produced by [`Key::to_bytes`].
     pub fn from_bytes(bytes: &[u8]) -> Option<Key> {
         let (file_key, header) = bytes.split_first_chunk()?;
         Header::read(header).filter(|read| read.bytes == header.len()).map(|_| Key { file_key: *file_key, header: header.to_vec() })
@@ -90,7 +91,7 @@ impl Key {
         file
     }
 
-    /// The content of a file, if all of the file is intact.
+    /// Decrypts a file. Returns the content only if the entire file is intact.
     ///
     /// # Errors
     /// The file was encrypted with a different key, or is damaged.
@@ -116,7 +117,7 @@ struct Header {
     work: u8,
     wrapped: Vec<u8>,
     mac: Vec<u8>,
-    /// The length of the part that `mac` covers, and of the whole header.
+    /// The length of the part of the header that `mac` covers. `bytes` is the length of the whole header.
     signed_bytes: usize,
     bytes: usize,
 }

@@ -10,7 +10,7 @@ use crate::{
 /// Reads all data of a snapshot and compares it with its digests.
 ///
 /// # Errors
-/// The place failed, or data is missing or damaged.
+/// An operation on `place` failed, or data is missing or damaged.
 pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<Checked, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = repository.snapshot(snapshot)?.tree;
@@ -31,7 +31,7 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
 
 struct Check<'a> {
     repository: Repository<'a>,
-    /// For each position in the index, whether the snapshot needs it.
+    /// For each position in the index, whether the snapshot needs the chunk or tree at that position.
     needed: Vec<bool>,
     checked: Checked,
 }
@@ -41,7 +41,7 @@ impl Check<'_> {
         if depth > DEPTH_MAX {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
         }
-        // Folders with the same content have the same tree.
+        // Folders with the same content share one tree, so this tree may have been visited already.
         if self.need(id)? {
             return Ok(());
         }

@@ -12,15 +12,15 @@ use rustix::{
 };
 use std::{borrow::Cow, fs::File, io, os::unix::fs::FileExt};
 
-/// Average lengths of chunks. Databases need short chunks: a change to 1% of the pages, if they are scattered, touches three quarters of
-/// the large chunks.
+/// Average lengths of chunks. Databases need short chunks: if 1% of a database's pages change, and these pages are scattered, three
+/// quarters of all large chunks change.
 const LARGE: usize = 1 << 20;
 const MEDIUM: usize = 256 << 10;
 const SMALL: usize = 64 << 10;
-/// With more chunks than this in the repository, databases get chunks of medium length; with twice as many, large ones.
+/// If the repository has more chunks than this, databases get chunks of medium length. If it has twice as many, they get large chunks.
 const SMALL_CHUNKS_MAX: usize = 200_000;
 /// A file that would have more chunks than this gets longer chunks, because each chunk needs memory. When a file has grown to twice this
-/// number, it is cut again.
+/// number of chunks, it is cut again into longer chunks.
 const FILE_CHUNKS: u64 = 100_000;
 /// The maximum number of chunks in a file (500 GB). The limit is needed because services can make sparse files of any length.
 const FILE_CHUNKS_MAX: usize = 500_000;
@@ -45,8 +45,8 @@ impl Chunker {
         Chunker { gear: get_gear_with_seed(seed), buffer: vec![0; 4 * LARGE], zeros: Id(sha256(&vec![0; ZEROS])) }
     }
 
-    /// The best average length of chunks for a file. `old`: the file in the last copy; `is_changed`: its content has changed since then.
-    /// `chunks`: how many the repository has.
+    /// Chooses the average chunk length for a file. `old` is the file's entry in the last copy. `is_changed` says whether the content has
+    /// changed since that copy. `chunks` is the number of chunks in the repository.
     pub fn average(&self, file: &File, old: Option<&Node>, is_changed: bool, chunks: usize) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(|old| self.old_average(old))
@@ -66,7 +66,7 @@ impl Chunker {
         })
     }
 
-    /// How long the chunks of a file were. `None` if the file is too short to tell.
+    /// Estimates the average chunk length that the last copy used for this file. Returns `None` if the file is too short for an estimate.
     fn old_average(&self, old: &Node) -> Option<usize> {
         let chunks = old.content.as_ref()?;
         let holes = chunks.iter().filter(|chunk| **chunk == self.zeros).count();
@@ -119,7 +119,7 @@ impl Chunker {
         Ok(content)
     }
 
-    /// Reads up to `end`. Returns false if the file has become shorter than that.
+    /// Reads up to `end`. Returns false if the file has become shorter than `end`.
     fn read_part(
         &mut self,
         file: &File,
@@ -162,7 +162,7 @@ impl Chunker {
     }
 }
 
-/// Where the first data at or after `from` begins; `end` if there is only a hole.
+/// Returns the offset of the first data at or after `from`, or `end` if the rest of the file is a hole.
 fn next_data(file: &File, from: u64, end: u64) -> io::Result<u64> {
     match seek(file, SeekFrom::Data(from)) {
         Ok(position) => Ok(position.clamp(from, end)),
@@ -181,7 +181,7 @@ fn next_hole(file: &File, from: u64, end: u64) -> io::Result<u64> {
     }
 }
 
-/// Whether a file begins like those that databases change in place.
+/// Whether the first bytes of a file identify it as a database file. Databases change their files in place.
 fn is_database(start: &[u8]) -> bool {
     let has = |offset: usize, bytes: &[u8]| start.get(offset..offset + bytes.len()) == Some(bytes);
     // The second test finds PostgreSQL (pages of 8 KiB, layout version 4). The third finds InnoDB (page 0, which describes the file).
@@ -244,7 +244,7 @@ mod tests {
         file.write_all_at(b"SQLite format 3\0", 0).expect("room");
         let average = |gib: u64, old: Option<(u64, u64)>, is_changed, chunks| {
             file.set_len(gib << 30).expect("a sparse file");
-            // The file as it was: its length, and the number of its chunks.
+            // `old` describes the file in the last copy: its length in GiB, and the number of its chunks.
             let old = old.map(|(gib, chunks)| node(gib << 30, chunks));
             chunker.average(&file, old.as_ref(), is_changed, chunks).expect("it can be read")
         };
@@ -253,7 +253,7 @@ mod tests {
         assert_eq!(average(300, None, true, 0), LARGE);
         assert_eq!(average(1, None, true, SMALL_CHUNKS_MAX), MEDIUM);
         assert_eq!(average(1, None, true, 2 * SMALL_CHUNKS_MAX), LARGE);
-        // Later copies and passes keep the length, if the file is not much longer.
+        // Later copies and passes keep the chunk length, unless the file has become much longer.
         assert_eq!(average(8, Some((6, 90_000)), true, 300_000), SMALL);
         assert_eq!(average(20, Some((6, 90_000)), true, 0), MEDIUM);
         file.write_all_at(&[7; 40], 0).expect("room");

@@ -1,4 +1,4 @@
-//! Makes a copy: most of it while the services run, the rest while they are paused.
+//! Makes a copy. Most of the data is read while the services run, and the rest while they are paused.
 
 use crate::{
     Copied, Error, Options, Place, Secret,
@@ -23,11 +23,12 @@ use std::{
 /// The maximum number of passes that read the folders while the services run. The last pass shows how long the pause will be.
 const PASSES_MAX: u32 = 3;
 
-/// Copies folders into one new snapshot. `folders`: a name for each folder, which [`restore`](crate::restore) asks for, and its path.
+/// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
+/// by that name.
 ///
 /// Copies most of the data while the services run. Then it calls `pause(true)`, reads again what has changed meanwhile, and calls
-/// `pause(false)`, even after an error. It never waits for `place` in between. If this process is killed while the services are paused, its
-/// parent must let them go on.
+/// `pause(false)`, even after an error. Between these two calls it never waits for `place`. If this process is killed while the services
+/// are paused, the parent process must resume the services.
 ///
 /// # Errors
 /// No snapshot is left after an error. If the services could not be resumed, the function returns that error rather than any other.
@@ -88,7 +89,7 @@ struct Copy<'a> {
     chunker: Chunker,
     options: &'a Options,
     tops: Vec<Top<'a>>,
-    /// What the last pass found; before the first pass, the last copy.
+    /// The location of the last pass's file lists. Before the first pass, this points to the file lists of the previous copy.
     before: Before,
     draft: Option<File>,
     /// When the last pass began.
@@ -96,13 +97,15 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Reads the folders until a pass is so short that the services can be paused for the next one.
+    /// Repeats passes over the folders while the services run. Stops when a pass is so short that the next pass can run during a pause, or
+    /// after `PASSES_MAX` passes.
     fn read_running(&mut self) -> Result<(Id, Counts), Error> {
         let mut pass = 0;
         loop {
             pass += 1;
             let (begin, started) = (now(), Instant::now());
-            // Writes all mapped pages to the disk. A write to a mapped page updates the file's times only if the page was clean.
+            // Flushes all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
+            // timestamps only if the page was clean.
             for top in &self.tops {
                 let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };
                 syncfs(&top.folder).map_err(failed)?;

@@ -1,4 +1,4 @@
-//! What an earlier pass over the same folders found, so that the next pass reads changed files only.
+//! Stores the file lists of a pass over the folders, so that the next pass reads only the files that have changed.
 //!
 //! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
 //! that the next pass needs no network while services are paused.
@@ -17,13 +17,13 @@ use std::{
     path::Path,
 };
 
-/// Where a folder's earlier list of files is.
+/// The location of a folder's file list from the previous pass or copy.
 #[derive(Clone, Copy)]
 pub enum Before {
     Nothing,
     /// In the repository.
     Tree(Id),
-    /// At this offset in the draft of the pass before.
+    /// At this offset in the draft of the previous pass.
     Draft(u64),
 }
 
@@ -79,8 +79,8 @@ fn read_draft(draft: &File, offset: u64) -> io::Result<(Vec<u8>, Vec<u64>)> {
     Ok((tree, offsets))
 }
 
-/// The nodes of an earlier list in the order of their names. Each node is parsed only when it is reached, because a list can have many
-/// thousands.
+/// Iterates over the nodes of an earlier file list, sorted by name. A node is restic's term for an entry of a folder. Each node is parsed
+/// only when it is reached, because a list can have many thousands.
 pub struct Old<'a> {
     nodes: std::vec::IntoIter<&'a RawValue>,
     folders: std::slice::Iter<'a, u64>,
@@ -101,7 +101,8 @@ impl<'a> Old<'a> {
         Ok(old)
     }
 
-    /// The node with this name, and where its own list is if it is a folder. The caller must ask for names in sorted order.
+    /// Returns the node with this name. For a folder, also returns the location of the folder's own file list. The caller must ask for
+    /// names in sorted order.
     pub fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
         while let Some((next, ..)) = &self.next {
             if next.as_slice() > name {

@@ -6,7 +6,7 @@ use std::{io, path::PathBuf, time::Duration};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The repository's place failed. Try again later.
+    /// An operation on the storage that holds the repository (its `Place`) failed. Try again later.
     #[error("cannot {action} {name} of the repository")]
     Place {
         /// What was tried, like `read`.
@@ -16,7 +16,8 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// A file of the repository is missing or was changed, or the secret belongs to a different repository. Begin a new repository.
+    /// A file of the repository is missing or was changed, or the secret belongs to a different repository. The caller should create a new
+    /// repository.
     #[error("{name} of the repository is damaged: {why}")]
     Damaged {
         /// The file in the repository.
@@ -40,7 +41,7 @@ pub enum Error {
     /// The data exceeds a limit of this crate.
     #[error("{what} exceeds the limit of {limit}")]
     TooMuch {
-        /// What there is too much of.
+        /// The quantity that exceeds the limit.
         what: String,
         /// The limit with its unit.
         limit: String,
@@ -53,10 +54,10 @@ pub enum Error {
         /// The cause.
         source: io::Error,
     },
-    /// Too much data had changed to copy it during the longest pause. The services run again.
+    /// So much data had changed that it could not be read within the maximum pause. The services have been resumed.
     #[error("reading what has changed took longer than a pause may take ({} s)", limit.as_secs())]
     PauseTooShort {
-        /// The longest pause.
+        /// The maximum length of a pause.
         limit: Duration,
     },
 }

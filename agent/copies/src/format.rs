@@ -1,4 +1,4 @@
-//! The JSON in a repository, with restic's names: indexes, trees (the content of one folder) and snapshots.
+//! The JSON structures in a repository: indexes, trees (the content of one folder) and snapshots. The field names are those of restic.
 
 use base64::{Engine, prelude::BASE64_STANDARD};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,7 @@ impl TryFrom<String> for Id {
     }
 }
 
-/// A time of a file, in nanoseconds since 1970.
+/// A file timestamp, in nanoseconds since 1970.
 #[derive(Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Time(pub i128);
@@ -58,7 +58,8 @@ impl Time {
 
 impl From<Time> for String {
     fn from(time: Time) -> String {
-        // Go, in which restic is written, refuses times outside of the years 0 to 9999. A file may have any time.
+        // Go, in which restic is written, refuses times outside of the years 0 to 9999. But a file may have any timestamp, so a time
+        // outside of that range is written as 1970.
         let text = |time| OffsetDateTime::from_unix_timestamp_nanos(time).ok()?.format(&Rfc3339).ok();
         text(time.0).unwrap_or_else(|| "1970-01-01T00:00:00Z".to_owned())
     }
@@ -141,7 +142,7 @@ pub enum NodeKind {
     Other,
 }
 
-/// A file in a folder.
+/// An entry of a folder, such as a file, a subfolder or a link. Restic calls it a node; it is not a node of the cluster.
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Node {
     /// The name, escaped by [`quote`].
@@ -215,7 +216,7 @@ fn is_zero<T: Default + PartialEq>(number: &T) -> bool {
 /// The set-user-id, set-group-id and sticky bits, which Go stores at other positions: (Unix, Go).
 const MODE_BITS: [(u32, u32); 3] = [(0o4000, 1 << 23), (0o2000, 1 << 22), (0o1000, 1 << 20)];
 
-/// A Unix mode as Go's `os.FileMode`, which the format uses.
+/// Converts a Unix mode to Go's `os.FileMode`, which restic's format uses.
 pub fn go_mode(kind: NodeKind, unix: u32) -> u32 {
     let of_kind = match kind {
         NodeKind::Dir => 1 << 31,
@@ -231,7 +232,8 @@ pub fn unix_mode(go: u32) -> u32 {
     MODE_BITS.iter().filter(|(_, from)| go & from != 0).fold(go & 0o777, |mode, (to, _)| mode | to)
 }
 
-/// Names are bytes. The format writes them as Go's `strconv.Quote` does, without the quotes around them.
+/// Escapes a file name, which may contain any bytes. Restic's format escapes names like Go's `strconv.Quote`, but omits the surrounding
+/// quotes.
 pub fn quote(name: &[u8]) -> String {
     let mut quoted = String::with_capacity(name.len());
     for part in name.utf8_chunks() {
@@ -291,7 +293,7 @@ mod tests {
         for name in names {
             assert_eq!(unquote(&quote(name)).as_deref(), Some(name), "{}", quote(name));
         }
-        // As Go writes them.
+        // Escape sequences that Go writes.
         assert_eq!(unquote(r"\a\t\x7f\u0085\U0001f9c0\xff").as_deref(), Some(&b"\x07\t\x7f\xc2\x85\xf0\x9f\xa7\x80\xff"[..]));
     }
 

@@ -1,4 +1,4 @@
-//! Which chunks the repository has, and where they are. This is what takes the most memory: 32 bytes for each chunk.
+//! The index lists the chunks in the repository and their locations. It is the crate's largest use of memory, at 32 bytes for each chunk.
 
 use crate::{
     Error,
@@ -11,10 +11,11 @@ pub const BLOBS_MAX: usize = 1_000_000;
 /// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
 const FRESH_MAX: usize = 4096;
 
-/// Half of an id. Two different chunks are as unlikely to have the same half as a key is to be guessed.
+/// The first half of an id. Half is enough, because it is as unlikely that two chunks share these 128 bits as that an attacker guesses a
+/// 128-bit key.
 type Half = [u8; 16];
 
-/// Where a chunk or a tree is.
+/// The location of a blob (a chunk or a tree) in its pack. A pack is a file of the repository that contains many blobs.
 #[derive(Clone, Copy)]
 pub struct Blob {
     half: Half,
@@ -41,7 +42,7 @@ pub struct Index {
 }
 
 impl Index {
-    /// Adds the packs of an index file. Call [`Index::sort`] after the last one.
+    /// Adds the packs of an index file. Call [`Index::sort`] after the last index file.
     pub fn load(&mut self, packs: Vec<IndexPack>) -> Result<(), Error> {
         for pack in packs {
             self.check_room(pack.blobs.len())?;
@@ -63,8 +64,8 @@ impl Index {
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
-    /// Notes a new chunk or tree, so that it is not stored twice. Its location is recorded only in the index file, because a copy never
-    /// reads what it wrote.
+    /// Notes a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a copy
+    /// never reads the blobs that it has written. Only the index file records the location.
     pub fn add(&mut self, id: &Id) -> Result<(), Error> {
         self.check_room(1)?;
         self.fresh.insert(half(id));
@@ -86,7 +87,8 @@ impl Index {
         self.sorted.binary_search_by_key(&half, |blob| blob.half).ok()
     }
 
-    /// The pack that has the blob at this position, and where in it. `None` if this process wrote it.
+    /// Returns the pack that contains the blob at this position of the index, and the blob's location in that pack. Returns `None` if this
+    /// process wrote the blob.
     pub fn at(&self, position: usize) -> Option<(Id, Blob)> {
         let blob = self.sorted[position];
         Some((*self.packs.get(blob.pack as usize)?, blob))

@@ -1,12 +1,13 @@
 //! Copies the data of volumes into a repository in restic's format, and restores it.
 //!
-//! A copy must be readable without Disco: on the day when it is needed, Disco may be what is broken. So the repository has the format of
+//! A copy must be readable without Disco, because Disco itself may be broken when the copy is needed. So the repository has the format of
 //! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic` can list, check and restore it with the
-//! password [`Secret::password`]. Restic itself needs ten times the memory of this crate, and cannot pause services.
+//! password [`Secret::password`]. Disco does not run restic itself, because restic needs ten times as much memory as this crate and cannot
+//! pause services.
 //!
-//! A repository holds the copies of one volume, or of several volumes that are copied in one go. Only one process may write to it at a
-//! time: the caller ensures that. A process that is killed leaves a valid repository. At worst, the repository contains data that no
-//! snapshot uses.
+//! A repository holds the copies of one volume, or of several volumes that are copied together. The caller must ensure that only one
+//! process writes to a repository at a time. A process that is killed leaves a valid repository. At worst, the repository contains data
+//! that no snapshot uses.
 //!
 //! All calls block. They run in a short-lived process of their own, because they need up to 24 MB of memory.
 
@@ -44,7 +45,7 @@ pub use error::Error;
 pub use place::{Folder, Place, is_name};
 pub use restore::restore;
 
-/// The most bytes that [`Place::get`] returns.
+/// The maximum number of bytes that [`Place::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;
 
 /// The secret of a repository: 32 random bytes. It gives read and write access to all copies in the repository.
@@ -56,16 +57,17 @@ pub struct Secret(pub [u8; 32]);
 pub struct Options {
     /// A folder on a local disk for data that waits for its upload. The files in it have no names, so nothing remains after a crash.
     pub spool: PathBuf,
-    /// The most bytes that may wait there.
+    /// The maximum number of bytes that may wait in `spool`.
     pub spool_bytes_max: u64,
     /// The name of the machine, which `restic snapshots` shows.
     pub host: String,
     /// Tags of the snapshot. `restic snapshots --tag` selects by them.
     pub tags: Vec<String>,
-    /// Files and folders that are not copied: `*` and `?` stand for characters of one name. A pattern with `/` is a path from the top of
-    /// the volume, one without `/` matches a name in any folder.
+    /// Patterns for files and folders that are not copied. The wildcards `*` and `?` never match a `/`. A pattern that contains `/` is a
+    /// path from the top of the volume. A pattern without `/` matches a name in any folder.
     pub skip: Vec<String>,
-    /// How long the services may be paused. If that is not enough, the copy fails. Zero: the files are read once, without a pause.
+    /// How long the services may be paused. If that is not enough, the copy fails. If the value is zero, the files are read once, without a
+    /// pause.
     pub pause_max: Duration,
 }
 
@@ -124,7 +126,7 @@ pub struct Snapshot {
 /// Makes the repository. Does nothing if it exists.
 ///
 /// # Errors
-/// The place failed, or has a repository with another secret.
+/// An operation on `place` failed, or `place` already holds a repository with a different secret.
 pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
     match place.get("config", 0, 0) {
         Ok(_) => return Repository::open(place, secret).map(drop),
@@ -138,14 +140,14 @@ pub fn create(place: &mut dyn Place, secret: &Secret) -> Result<(), Error> {
     seal::random(&mut id);
     // Restic uses this polynomial to cut its own chunks. The polynomial must be irreducible. This value comes from restic's tests.
     let config = Config { version: 2, id: Id(id), chunker_polynomial: "3DA3358B4DC173".to_owned() };
-    // Comes last, because the repository exists as soon as this file does.
+    // The file `config` is written last, because the repository exists as soon as this file does.
     put("config", &secret.key().seal(&serde_json::to_vec(&config).expect("all fields are text and numbers")))
 }
 
 /// Finds the snapshots in the repository, the oldest first.
 ///
 /// # Errors
-/// The place failed, or a file is damaged.
+/// An operation on `place` failed, or a file is damaged.
 pub fn snapshots(place: &mut dyn Place, secret: &Secret) -> Result<Vec<Snapshot>, Error> {
     let snapshots = Repository::open(place, secret)?.snapshots()?;
     let public = |(id, file): (Id, format::SnapshotFile)| Snapshot {
@@ -162,7 +164,7 @@ pub fn snapshots(place: &mut dyn Place, secret: &Secret) -> Result<Vec<Snapshot>
 /// time to time.
 ///
 /// # Errors
-/// The place failed, or there is no such snapshot.
+/// An operation on `place` failed, or there is no such snapshot.
 pub fn forget(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<(), Error> {
     Repository::open(place, secret)?.snapshot(snapshot)?;
     let name = format!("snapshots/{snapshot}");

@@ -1,7 +1,7 @@
-//! Writes chunks and trees into packs, and the packs into the repository.
+//! Collects blobs (chunks and trees) in larger files, called packs, and uploads the packs to the repository.
 //!
-//! A pack first grows in a file on this machine, because its name is the digest of its whole content. While services are paused, finished
-//! packs stay on this machine, because a slow upload would prolong the pause.
+//! A pack is first built in a local file. It cannot be uploaded before it is complete, because its name is the digest of its whole content.
+//! While services are paused, finished packs stay on this machine, because a slow upload would prolong the pause.
 
 use crate::{
     Error, Place,
@@ -21,8 +21,8 @@ use zstd::bulk::Compressor;
 
 /// A pack is finished when it reaches this size.
 const PACK_BYTES: u64 = 16 << 20;
-/// An index file is written when this many blobs or packs are not listed in one yet, so it may list a few more. After a crash, the next
-/// copy reuses the data that index files list.
+/// An index file is written once this many uploaded blobs (or `INDEX_PACKS` packs) are not in any index file. The check runs after each
+/// upload, so the file may list a few more. After a crash, the next copy reuses all data that is listed in an index file.
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 
@@ -31,7 +31,7 @@ pub struct Packs {
     spool_bytes_max: u64,
     key: Key,
     compressor: Compressor<'static>,
-    /// Holds one encrypted blob. It is kept, so that memory does not become fragmented.
+    /// Holds one encrypted blob. The buffer is reused, so that memory does not become fragmented.
     buffer: Vec<u8>,
     /// The open packs. Chunks and trees go into separate packs, because restic reads them differently.
     open: [Option<Pack>; 2],
@@ -39,7 +39,7 @@ pub struct Packs {
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
-    /// Bytes written to the repository, or waiting for it.
+    /// Bytes written to the repository, or waiting to be uploaded.
     pub new_bytes: u64,
 }
 
@@ -131,7 +131,7 @@ impl Packs {
         if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS { self.list(place) } else { Ok(()) }
     }
 
-    /// Writes everything that is left, so that a snapshot may name it.
+    /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to their blobs.
     pub fn flush(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
@@ -144,7 +144,7 @@ impl Packs {
         if index.packs.is_empty() { Ok(()) } else { self.write(place, "index", &index).map(drop) }
     }
 
-    /// Writes a file outside of packs.
+    /// Writes a file that is not a pack: an index or a snapshot.
     pub fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
         let json = serde_json::to_vec(content).expect("the repository's types have only text as keys");
         // A first byte of 2 means that the rest is compressed.
@@ -163,8 +163,8 @@ impl Packs {
         move |source| Error::File { action: "prepare data in", path, source }
     }
 
-    /// Puts the text into `buffer`, after room for the nonce. Returns the uncompressed length, or 0 if the text is stored without
-    /// compression.
+    /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the uncompressed length, or 0 if the bytes are
+    /// stored without compression.
     fn fill_buffer(&mut self, bytes: &[u8]) -> io::Result<u32> {
         self.buffer.clear();
         self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);

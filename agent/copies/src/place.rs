@@ -1,4 +1,4 @@
-//! Where the files of a repository are: the trait, and the simplest place, a folder.
+//! The trait `Place`, which stores the files of a repository, and its simplest implementation, a local folder.
 
 use std::{
     fs::{self, File},
@@ -6,16 +6,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where a repository's files are: a folder, another node, or S3. [`is_name`] says which names the files have.
+/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] says which names the files have.
 pub trait Place {
-    /// Stores a file whole or not at all. `content` has exactly `length` bytes. If the file exists already, its content is the same.
+    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name exists already, it has the same content.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()>;
 
-    /// Reads `length` bytes that begin at `from`, fewer if the file ends before. If `length` is 0, reads up to the end. Callers ask for at
-    /// most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
+    /// Reads `length` bytes that begin at `from`, or fewer if the file ends earlier. If `length` is 0, reads up to the end. Callers ask for
+    /// at most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
     ///
     /// # Errors
     /// `NotFound` if there is no such file.
@@ -35,8 +35,9 @@ pub trait Place {
     fn delete(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// Whether a repository may have a file of this name: `config`, `data/ab/abcd…`, or `…` in `index`, `keys`, `locks` or `snapshots`. `…` is
-/// a SHA-256 digest. A place that receives names from another machine must refuse every name that fails this test.
+/// Whether `name` is a valid name for a file of a repository. The valid names are `config`, `index/DIGEST`, `keys/DIGEST`, `locks/DIGEST`,
+/// `snapshots/DIGEST` and `data/XX/DIGEST`. `DIGEST` is a SHA-256 digest in hexadecimal, and `XX` is its first two digits. A place that
+/// receives names from another machine must refuse every name that fails this test.
 pub fn is_name(name: &str) -> bool {
     let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     match *name.split('/').collect::<Vec<_>>() {
@@ -75,7 +76,7 @@ impl Place for Folder {
         file.flush()?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        // Makes the name durable.
+        // Syncs the folder, so that the rename survives a crash.
         File::open(folder)?.sync_all()
     }
 

@@ -1,4 +1,5 @@
-//! Reads a repository: its files outside of packs, and the chunks and trees in packs.
+//! Reads a repository. Blobs (chunks and trees) are stored together in large files, called packs. The configuration, indexes and snapshots
+//! are separate files.
 
 use crate::{
     Error, GET_BYTES_MAX, Place, Secret,
@@ -9,11 +10,11 @@ use crate::{
 use serde::de::DeserializeOwned;
 use std::io::{BufReader, ErrorKind, Read};
 
-/// The most bytes of one chunk or tree before compression. A tree of this length is a folder with some 150,000 files.
+/// The maximum size of one chunk or tree before compression. A tree of this size lists about 150,000 files.
 pub const BLOB_BYTES_MAX: usize = 64 << 20;
-/// The most bytes of one chunk or tree in its pack.
+/// The maximum size of one chunk or tree as it is stored in its pack.
 pub const SEALED_BYTES_MAX: u64 = GET_BYTES_MAX - 2 * NEAR;
-/// The most bytes of an index or snapshot after decompression.
+/// The maximum size of an index or snapshot after decompression.
 const FILE_BYTES_MAX: u64 = 128 << 20;
 /// How many extra bytes are read before and after a tree. The trees of neighbouring folders are stored there.
 const NEAR: u64 = 256 << 10;
@@ -22,7 +23,7 @@ pub struct Repository<'a> {
     pub place: &'a mut dyn Place,
     pub key: Key,
     pub index: Index,
-    /// What was read last from packs: one for chunks and one for trees.
+    /// The byte ranges that were last read from packs: one range for chunks and one for trees.
     windows: [Option<Window>; 2],
 }
 
@@ -33,7 +34,7 @@ struct Window {
 }
 
 impl<'a> Repository<'a> {
-    /// Opens a repository without its index, which not every call needs.
+    /// Opens a repository without loading its index, because some operations do not need the index.
     pub fn open(place: &'a mut dyn Place, secret: &Secret) -> Result<Repository<'a>, Error> {
         let mut repository = Repository { place, key: secret.key(), index: Index::default(), windows: [None, None] };
         let config: Config = repository.file("config")?;
@@ -78,7 +79,7 @@ impl<'a> Repository<'a> {
         Ok(files.into_iter().map(|(name, _)| name).filter(|name| crate::is_name(name)).collect())
     }
 
-    /// Reads a file outside of packs.
+    /// Reads a file that is not a pack: the configuration, an index or a snapshot.
     fn file<T: DeserializeOwned>(&mut self, name: &str) -> Result<T, Error> {
         let mut sealed = self.place.get(name, 0, 0).map_err(place_error("read", name))?;
         if sealed.len() as u64 > GET_BYTES_MAX {
@@ -128,7 +129,8 @@ impl<'a> Repository<'a> {
         if blob.is(&sha256(&plain)) { Ok(plain) } else { Err(damaged(&name, "a blob in it does not match its digest")) }
     }
 
-    /// The bytes of a blob in its pack. Reads its neighbours with it if they are probably needed next, because each request takes time.
+    /// Reads the stored bytes of a blob from its pack. The same request also fetches the neighbouring blobs if they are probably needed
+    /// next, because each request takes time.
     fn window(&mut self, pack: Id, name: &str, blob: &Blob, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let window = &mut self.windows[usize::from(kind == BlobKind::Tree)];
         let (start, end) = (u64::from(blob.offset), u64::from(blob.offset) + u64::from(blob.length));
@@ -155,7 +157,7 @@ impl<'a> Repository<'a> {
     }
 }
 
-/// Names the file of the repository in an error of its place.
+/// Returns a function that wraps an I/O error of a `Place`, adding the action and the name of the file.
 pub fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
 }

@@ -1,7 +1,7 @@
 //! Restores a folder of a snapshot.
 //!
-//! Each file is created in a folder that this process has just created and holds open. No file is replaced. So nothing outside of
-//! the new folder can change, whatever names and links the copy has.
+//! Each file is created in a folder that this process has just created and holds open. No file is replaced. So nothing outside of the new
+//! folder can change, even if the copy contains malicious names or links.
 
 use crate::{
     Error, Place, Restored, Secret,
@@ -26,9 +26,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Restores one folder of a snapshot. `into` must not exist, or be an empty folder. `into` appears only when all data is on the disk. Until
-/// then, the data is in a temporary folder beside it, whose name begins with `.restore-`. After a crash, the caller must delete the
-/// temporary folder. `snapshot`: an id, or `latest` for the newest one.
+/// Restores one folder of a snapshot. `into` must be an empty folder or a path that does not exist yet. The data appears in `into` only
+/// when all of it is on the disk. Until then, the data is in a temporary folder beside `into`, whose name begins with `.restore-`. After a
+/// crash, the caller must delete the temporary folder. `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
 /// After an error, `into` is unchanged, unless only the final sync of its parent folder failed.
@@ -56,7 +56,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     restore.fill(open.as_fd(), &top, 0)?;
     let restored = restore.restored;
     rustix::fs::syncfs(&open).map_err(|error| failed(error.into()))?;
-    // Refuses if `into` has files.
+    // The rename fails if `into` is not empty.
     fs::rename(new.path(), into).map_err(failed)?;
     // The temporary folder was renamed, so there is nothing to delete.
     let _ = new.keep();
@@ -66,11 +66,11 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
 
 struct Restore<'a> {
     repository: Repository<'a>,
-    /// Where the folder will be, for messages.
+    /// The final path of the restored folder, for error messages.
     top: &'a Path,
-    /// The current file, from the top.
+    /// The path of the current file, relative to the restored folder.
     path: PathBuf,
-    /// Maps the inode and device of each restored file with several hard links to its path from the top.
+    /// Maps the inode and device of each restored file with several hard links to its path relative to the restored folder.
     links: HashMap<(u64, u64), PathBuf>,
     root: BorrowedFd<'a>,
     restored: Restored,
@@ -160,7 +160,7 @@ impl Restore<'_> {
             return Err(damaged("a tree", &format!("{} has {length} bytes instead of {}", self.path.display(), node.size)));
         }
         self.restored.bytes += length;
-        // Makes a hole of zeros at the end.
+        // Chunks of zeros were not written. If the file ends with such chunks, setting the length adds them as a hole.
         file.set_len(length).map_err(|error| self.io_failed(error))
     }
 
@@ -181,7 +181,7 @@ impl Restore<'_> {
         futimens(file, &times(node)).map_err(|error| self.failed(error))
     }
 
-    /// The same for a symbolic link, which cannot be opened.
+    /// Sets the owner and the times of a symbolic link. `finish` cannot do this, because a link cannot be opened.
     fn finish_link(&mut self, folder: BorrowedFd<'_>, name: &[u8], node: &Node) -> Result<(), Error> {
         let owner = chownat(folder, name, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)), AtFlags::SYMLINK_NOFOLLOW);
         self.restored.without_owner += u64::from(!self.allowed(owner)?);

@@ -1,6 +1,7 @@
 //! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as restic's design document says.
 //!
-//! The crate with this combination (`aes256ctr_poly1305aes`) needs older versions of the same parts, which would be linked a second time.
+//! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends on older versions of the cipher crates,
+//! so the program would contain two versions of them.
 
 use crate::Secret;
 use aes::{
@@ -16,12 +17,12 @@ use ring::{
 };
 use serde::Serialize;
 
-/// Bytes before the text.
+/// The length of the nonce, which is stored before the ciphertext.
 pub const NONCE_BYTES: usize = 16;
-/// Bytes after the text.
+/// The length of the authentication tag, which is stored after the ciphertext.
 const TAG_BYTES: usize = 16;
-/// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. Ours has 128 random bits, so fast
-/// derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
+/// The logarithm of scrypt's parameter N. A password that a person chose needs slow key derivation. But the password of a repository has
+/// 128 random bits, so fast derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
 const SCRYPT_LOG_N: u8 = 10;
 
 /// Encrypts all files of a repository.
@@ -33,7 +34,7 @@ pub struct Key {
 }
 
 impl Secret {
-    /// The password with which a person opens the repository with `restic`.
+    /// The password with which a user opens the repository with `restic`.
     pub fn password(&self) -> String {
         hex::encode(&self.derive("password")[..16])
     }
@@ -43,8 +44,8 @@ impl Secret {
         Key::new(&encrypt, &mac)
     }
 
-    /// Chooses where files are cut into chunks. If all repositories cut at the same positions, the chunk lengths would reveal which known
-    /// files a repository contains.
+    /// Returns the seed that determines where files are cut into chunks. It differs between repositories. If all repositories cut files at
+    /// the same positions, the chunk lengths would reveal which known files a repository contains.
     pub(crate) fn chunk_seed(&self) -> u64 {
         u64::from_le_bytes(*self.derive("chunks").first_chunk().expect("32 bytes are more than 8"))
     }
@@ -127,7 +128,7 @@ impl Key {
         sealed
     }
 
-    /// Encrypts what follows the first [`NONCE_BYTES`], which become the nonce, and adds the tag.
+    /// Encrypts the buffer in place. Overwrites the first [`NONCE_BYTES`] with a random nonce, encrypts the rest, and appends the tag.
     pub fn seal_in_place(&self, buffer: &mut Vec<u8>) {
         let (nonce, text) = buffer.split_first_chunk_mut().expect("the caller leaves room for the nonce");
         random(nonce);
@@ -136,11 +137,11 @@ impl Key {
         buffer.extend_from_slice(&tag);
     }
 
-    /// Decrypts. `None` if this is not what [`Key::seal`] made with the same key.
+    /// Decrypts in place. Returns `None` unless `sealed` is an unchanged result of [`Key::seal`] with the same key.
     pub fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (nonce, rest) = sealed.split_first_chunk_mut::<NONCE_BYTES>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
-        // Compares all bytes, so that the time does not tell how many are right.
+        // Compares all bytes, so that the duration of the comparison does not reveal how many bytes match.
         let difference = self.tag(nonce, text).iter().zip(&*tag).fold(0, |all, (a, b)| all | (a ^ b));
         (difference == 0).then(|| self.apply(nonce, text))?;
         Some(text)
@@ -160,7 +161,7 @@ impl Key {
     }
 }
 
-/// Fills `bytes` with random ones.
+/// Fills `bytes` with random data.
 pub fn random(bytes: &mut [u8]) {
     SystemRandom::new().fill(bytes).expect("the kernel has random bytes");
 }

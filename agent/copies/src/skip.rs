@@ -1,6 +1,6 @@
 //! Patterns of files that are not copied.
 
-/// Whether a pattern matches. `path`: from the top of the volume, without a slash at the beginning.
+/// Whether any of the patterns matches `path`. The path is relative to the top of the volume and has no leading slash.
 pub fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     patterns.iter().any(|pattern| match pattern.strip_prefix('/').unwrap_or(pattern) {
@@ -9,9 +9,10 @@ pub fn is_skipped(patterns: &[String], path: &[u8]) -> bool {
     })
 }
 
-/// `*` stands for any characters except `/`, `?` for one of them.
+/// Matches `text` against a pattern. `*` matches any number of characters and `?` matches one character, but neither matches `/`.
 fn matches(pattern: &[u8], text: &[u8]) -> bool {
-    // `star` says where to resume after a mismatch: the last `*`, and the text that it has not covered yet.
+    // `star` says where to resume after a mismatch: the position after the last `*` in the pattern, and the first position in the text that
+    // this `*` has not matched yet.
     let (mut star, mut p, mut t) = (None, 0, 0);
     while t < text.len() {
         match pattern.get(p) {
@@ -20,7 +21,7 @@ fn matches(pattern: &[u8], text: &[u8]) -> bool {
                 p += 1;
             }
             Some(b'?') if text[t] != b'/' => {
-                // In UTF-8, the further bytes of a character begin with the bits 10.
+                // In UTF-8, the continuation bytes of a character begin with the bits 10.
                 let further = text[t + 1..].iter().take_while(|byte| **byte & 0xc0 == 0x80).count();
                 (p, t) = (p + 1, t + 1 + further);
             }

@@ -1,7 +1,7 @@
 //! One pass over the folders of a copy: reads what has changed since an earlier pass.
 //!
 //! The services that use the folders may be hostile and keep running during the pass. So all files are opened relative to their folder, and
-//! symbolic links are never followed: else a service could put files of this machine into its own copy.
+//! symbolic links are never followed. Otherwise a service could use a link to get any file of this machine into the copy of its volume.
 
 use crate::{
     Error,
@@ -27,7 +27,7 @@ use std::{
 
 /// How deeply folders may be nested. Each level keeps a file open.
 pub const DEPTH_MAX: usize = 256;
-/// The most files in one folder: their list must fit into memory.
+/// The maximum number of files in one folder. The limit is needed because the folder's file list must fit into memory.
 const FILES_MAX: usize = 150_000;
 /// The kernel's size limit for extended attributes. It applies to a file's list of attribute names, and to each value.
 const ATTRIBUTE_BYTES_MAX: usize = 64 << 10;
@@ -65,14 +65,15 @@ pub struct Top<'a> {
     pub folder: OwnedFd,
 }
 
-/// The list of files that a pass makes of one folder.
+/// The file list of one folder, as the current pass builds it.
 struct List {
     json: Vec<u8>,
     folders: Vec<u64>,
 }
 
 impl Walk<'_, '_> {
-    /// Goes through all folders. `tops` are in the order of their names. Returns the snapshot's tree, and where its list is in the draft.
+    /// Goes through all folders. `tops` must be sorted by name. Returns the id of the snapshot's root tree, and the offset of that tree in
+    /// the draft (see `draft.rs`).
     pub fn run(&mut self, tops: &[Top<'_>], before: Before) -> Result<(Id, u64), Error> {
         let old = draft::read(before, self.old_draft, self.repository)?;
         let mut old = Old::new(&old)?;
@@ -86,7 +87,7 @@ impl Walk<'_, '_> {
         self.end(list)
     }
 
-    /// Copies what is in a folder. `path`: the volume's folder, and the path from there.
+    /// Copies what is in a folder. `top` is the volume's folder, and `path` is relative to `top`.
     fn folder(
         &mut self,
         name: &[u8],
@@ -158,7 +159,7 @@ impl Walk<'_, '_> {
         Ok(node)
     }
 
-    /// Copies a file, unless it is as it was. `None` if it was deleted or replaced meanwhile.
+    /// Copies a file, or reuses its old chunks if it is unchanged. Returns `None` if the file was deleted or replaced meanwhile.
     fn file(&mut self, folder: BorrowedFd<'_>, name: &CString, stat: &Stat, old: Option<Node>, path: &Path) -> Result<Option<Node>, Error> {
         let mut node = describe(name.as_bytes(), NodeKind::File, stat);
         let old = old.filter(|old| old.kind == NodeKind::File && old.inode == node.inode);
@@ -173,7 +174,8 @@ impl Walk<'_, '_> {
 
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let Some(file) = open(folder, name, OFlags::NONBLOCK).map_err(|error| failed(error.into()))? else { return Ok(None) };
-        // Describes the file before its content is read: if it changes meanwhile, the next pass sees other times.
+        // Records the file's timestamps before reading its content. If the file changes during the read, the next pass sees different
+        // timestamps and reads the file again.
         let stat = fstat(&file).map_err(|error| failed(error.into()))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {
             return Ok(None);
@@ -206,7 +208,7 @@ impl Walk<'_, '_> {
     }
 }
 
-/// Adds a chunk or a tree to the packs. Finished packs go into the repository at once, but wait while the services are paused.
+/// Adds a chunk or a tree to the packs. Uploads finished packs at once, unless the services are paused.
 fn store(
     repository: &mut Repository<'_>,
     packs: &mut Packs,
@@ -287,7 +289,7 @@ fn describe(name: &[u8], kind: NodeKind, stat: &Stat) -> Node {
         kind,
         mode: go_mode(kind, stat.st_mode),
         mtime,
-        // The real access time is not stored, because each copy changes it.
+        // The real access time is not stored, because reading the file for a copy changes that time.
         atime: mtime,
         ctime: Time::new(stat.st_ctime as i64, stat.st_ctime_nsec as i64),
         uid: stat.st_uid,

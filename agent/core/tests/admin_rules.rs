@@ -76,7 +76,7 @@ impl Log {
         self.admins().listed.iter().map(|admin| admin.name.as_str()).collect()
     }
 
-    /// Whether a node accepts a certificate for this key that contains this id.
+    /// Whether a node accepts a certificate that has this key and this id.
     fn admits(&self, key: &PublicKey, id: AdminId) -> Result<(), NotAdmitted> {
         self.state.authorities().admins.expect("the cluster has a list").admit(&key.0, [id, token::admin_id(key)])
     }
@@ -122,8 +122,8 @@ fn a_revoked_key_is_refused_and_never_listed_again() {
     assert_eq!(log.last_event(), ("admin.revoked", "anna", "its certificates are refused from now on"));
     assert_eq!(log.admits(&key(2), id(2)), Err(NotAdmitted::Revoked));
     assert_eq!(log.issue("anna", key(2), Issuer::Admin(key(1))), Err("removed"), "a thief may have the revoked key");
-    // Only listed keys are admitted. Two keys are not in the list: a key that a thief certified with the CA's stolen key, and a revoked key
-    // that the list no longer remembers.
+    // Only listed keys are admitted. Try two unlisted keys. A thief has certified the first one with the CA's stolen key. The second one
+    // was revoked so long ago that the list has forgotten the revocation.
     assert_eq!(log.admits(&key(9), id(9)), Err(NotAdmitted::Unlisted));
     for n in 0..ADMINS_REVOKED_KEPT as u8 {
         log.issue("guest", key(100 + n), SOCKET).expect("there is room");
@@ -164,12 +164,13 @@ fn an_older_cluster_begins_the_list_with_its_upgrade_and_accepts_earlier_certifi
     assert_eq!((log.admits(&key(1), lost), log.admits(&key(2), other)), (Err(NotAdmitted::Revoked), Ok(())));
     log.issue("b", key(2), Issuer::Admin(key(2))).expect("the unlisted certificate is accepted, so it can be renewed");
     assert_eq!(log.admins().listed[0].issued_by, "its earlier certificate");
-    // A revocation must not be forgotten while unlisted certificates are accepted: the certificate would be accepted again.
+    // While unlisted certificates are accepted, the list must not forget a revocation. Otherwise the revoked certificate would be accepted
+    // again.
     for n in 1..ADMINS_REVOKED_KEPT as u64 {
         assert_eq!(log.revoke(&AdminId(n).to_string(), false), "ok");
     }
     assert_eq!(log.revoke(&AdminId(99).to_string(), false), "limit");
-    // After a year, all certificates from before the list have expired.
+    // After a year, all certificates that were issued before the list existed have expired.
     log.stamp += ADMIN_CERTIFICATE_TTL_MS;
     log.issue("b", key(2), Issuer::Admin(key(2))).expect("a listed administrator can renew");
     assert_eq!((log.admits(&key(3), other), log.admits(&key(2), other)), (Err(NotAdmitted::Unlisted), Ok(())));

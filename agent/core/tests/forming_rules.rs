@@ -1,5 +1,5 @@
 //! Tests that nodes with the same machine image form exactly one cluster, no matter when each node starts. The test simulates a few nodes
-//! and their requests, with many seeds.
+//! and their requests, and repeats this with many random seeds.
 
 #[path = "sim/rng.rs"]
 #[allow(dead_code, reason = "the simulator uses the rest")]
@@ -13,10 +13,11 @@ const WINDOW_MS: u64 = 10_000;
 const PAUSE_MS: u64 = 500;
 /// How long a request takes until its answer arrives or it times out: minimum and maximum.
 const ASK_MS: (u64, u64) = (1, 400);
-/// This many of a thousand requests are lost, but never more than `LOST_IN_A_ROW` in a row from one node to another.
+/// The number of lost requests per thousand. At most `LOST_IN_A_ROW` consecutive requests from one node to another are lost.
 const LOST: u64 = 300;
 const LOST_IN_A_ROW: u32 = 2;
-/// A node that creates a cluster needs up to this long until it answers, and then up to `BUSY_MS` until it admits other nodes.
+/// A node that creates a cluster needs up to this long before it answers requests. It then needs up to `BUSY_MS` more before it admits
+/// other nodes.
 const MAKES_MS: u64 = 3_000;
 const BUSY_MS: u64 = 40_000;
 const HISTORIES: u64 = 20_000;
@@ -24,7 +25,7 @@ const HISTORIES: u64 = 20_000;
 enum Phase {
     Off,
     Looks(Forming),
-    /// Answers as a cluster from the time `answers` on, and admits nodes from the time `admits` on.
+    /// The node has created a cluster. It answers requests from the time `answers`, and admits other nodes from the time `admits`.
     Formed {
         answers: u64,
         admits: u64,
@@ -37,7 +38,7 @@ struct Node {
     phase: Phase,
     /// The time of the node's next step.
     due: u64,
-    /// The time at which the node is killed once, if it still looks for a cluster.
+    /// The time at which the node is killed, if it is still looking for a cluster then. The node restarts later.
     dies: Option<u64>,
     lost: Vec<u32>,
 }
@@ -54,7 +55,8 @@ fn draw(rng: &mut Rng) -> Vec<Node> {
     nodes
 }
 
-/// What `asker` learns when it asks the other nodes one after the other, and when it has finished. `None` if a node admits it.
+/// Lets `asker` ask the other nodes one after the other. Returns what it has learned (`None` if a node has admitted it), and the time at
+/// which it has finished.
 fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<Seen>, u64) {
     let (mut seen, mut now) = (Seen::default(), nodes[asker].due);
     for other in (0..nodes.len()).filter(|other| *other != asker) {

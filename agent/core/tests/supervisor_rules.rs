@@ -38,7 +38,7 @@ fn up(ready: bool) -> TaskEvent {
     TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None }
 }
 
-/// A supervisor without tasks on disk, whose orders come from a leader.
+/// A supervisor that has found no tasks on the disk and has received these orders from a leader.
 fn supervisor(orders: Vec<TaskOrder>) -> TaskSupervisor {
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle_found(vec![], 0);
@@ -47,7 +47,7 @@ fn supervisor(orders: Vec<TaskOrder>) -> TaskSupervisor {
     supervisor
 }
 
-/// The calls as words: `start 1`, `stop 1`, `forget 1`.
+/// Polls the supervisor, and returns its calls as short texts, like `start 1`, `stop 1` or `forget 1`.
 fn calls(supervisor: &mut TaskSupervisor, now: u64) -> Vec<String> {
     let word = |call: TaskCall| match call {
         TaskCall::Start { order, .. } => format!("start {}", order.number.0),
@@ -258,7 +258,7 @@ fn lost_output_is_reported_until_the_task_fails() {
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 3, bytes: 1_500 }, 1_200);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
     assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing in its log, because writing to the disk failed");
-    // Some programs end with exit code 0 when they get the stop signal.
+    // The task counts as failed despite exit code 0, because some programs exit with 0 when they get the stop signal.
     supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: "killed: too much memory".into() }, 1_300);
     assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(Exit::Code(0))));
     assert_eq!(supervisor.deadline(), Some(1_800), "a failed task is restarted");
@@ -342,7 +342,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     assert_eq!((seen(&supervisor).2, calls(&mut supervisor, 1_000)), (None, vec!["fetch valkey for version 3".to_owned()]));
 }
 
-/// A process runs, and the runtime checks it.
+/// The event that reports a running process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
     TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
 }

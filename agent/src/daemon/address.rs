@@ -1,7 +1,7 @@
-//! Follows the address of this machine while the node runs.
+//! Watches for changes of this machine's IP address while the node runs.
 //!
-//! The runner, the links and the environment of new tasks get this address when the daemon starts. So when it changes, the daemon starts
-//! again in the same process, as after an upgrade. Tasks keep running.
+//! The runner, the links between services and the environment of new tasks get this address when the daemon starts. So when the address
+//! changes, the daemon restarts itself in the same process, as it does after an upgrade. Tasks keep running.
 
 use super::config::Config;
 use crate::{
@@ -12,8 +12,8 @@ use std::{net::SocketAddr, time::Duration};
 
 const LOOK_EVERY: Duration = Duration::from_secs(10);
 
-/// Restarts the daemon when no interface has the advertised address any more, but another address can take its place. Does nothing if the
-/// configuration sets the address, by `advertise` or `listen`.
+/// Restarts the daemon when no network interface has the advertised address any more, and the machine has another usable address. Does
+/// nothing if the configuration sets a fixed address with `advertise` or `listen`.
 pub async fn follow(config: Config, advertised: String, handle: ReplicaHandle, programs: ProgramStore) {
     let is_found = config.advertise.is_none() && (config.bind_interface.is_some() || config.listen.ip().is_unspecified());
     let Some(present) = advertised.parse::<SocketAddr>().ok().filter(|_| is_found) else { return };
@@ -23,7 +23,7 @@ pub async fn follow(config: Config, advertised: String, handle: ReplicaHandle, p
         if addresses.iter().any(|(_, ip)| *ip == present.ip()) || programs.trial().is_some() {
             continue;
         }
-        // This fails as long as the network is down, because then the machine has no other address either.
+        // While the network is down, the machine has no usable address. Then this call fails, and the daemon does not restart.
         if let Ok(new) = config.advertised(config.listen) {
             log::info!("the address of this machine has changed from {advertised} to {new}, so the daemon starts again");
             programs.start_again();

@@ -1,4 +1,4 @@
-//! Reads the monotonic clock and the wall clock. Code in `logic/` never does: it gets the time as an argument.
+//! Reads the monotonic clock and the wall clock. Code in `logic/` never reads a clock, but gets the time as an argument.
 
 use crate::{drivers::wall_clock::wall_ms, model::ids::Now};
 use std::time::{Duration, Instant};
@@ -21,8 +21,8 @@ impl Clock {
 
     /// The `Instant` at which `mono` milliseconds have passed.
     pub fn instant(&self, mono: u64) -> Instant {
-        // A deadline that means "never" may be too far away for the platform's clock. Cap it at one day: the
-        // caller then wakes up and computes it again.
+        // A deadline that means "never" may be too large for the platform's clock. So limit the wait to one day. The caller then wakes up
+        // and computes its deadline again.
         const DAY_MS: u64 = 24 * 3_600_000;
         let now = self.now().mono;
         self.start + Duration::from_millis(mono.min(now + DAY_MS))

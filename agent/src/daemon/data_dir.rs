@@ -26,7 +26,8 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The largest size of any file except the store. The largest of these files is the assignment (`limits::ORDERS_BYTES_MAX`).
+/// The size limit for all files except the store. The largest of these files is `assignment`, which holds the node's orders from the leader
+/// (`limits::ORDERS_BYTES_MAX`).
 const FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
@@ -52,25 +53,24 @@ pub struct Identity {
 
 const ASSIGNMENT: &str = "assignment";
 /// The name under which [`Sealer`] encrypts the ingress table in the file `assignment`. The secrets in that file are encrypted under a
-/// different name, so the two parts cannot be swapped.
+/// different name. Decryption needs the same name, so neither encrypted part can be passed off as the other.
 const INGRESS: &[u8] = b"assignment/ingress";
 
-/// The file `assignment`: [`Orders`] with encrypted secrets and an encrypted ingress table. The other fields have the same numbers as in
-/// `Orders`, so that an earlier release can read them.
+/// The content of the file `assignment`: [`Orders`] with encrypted secrets and an encrypted ingress table. The unencrypted fields have the
+/// same CBOR field numbers as in `Orders`, so that an earlier release can read them.
 #[derive(Encode, Decode)]
 struct Assignment {
     #[n(0)]
     index: u64,
     #[n(1)]
     tasks: Vec<TaskOrder>,
-    // Do not use 2: it is the number of `Orders::secrets`, which are in plain text. Do not use 4 either: it is the number of
-    // `Orders::next_images`.
+    // Do not use the field numbers 2 and 4. In `Orders`, 2 is the unencrypted `secrets`, and 4 is `next_images`.
     #[cbor(n(3), with = "minicbor::bytes")]
     sealed: Option<Vec<u8>>,
     #[n(5)]
     #[cbor(default)]
     links: Box<LinkTable>,
-    /// `Orders::ingress`, encrypted. Do not use 6: it is the number of `Orders::ingress`, which is in plain text.
+    /// `Orders::ingress`, encrypted. Do not use the field number 6, because `Orders` uses it for the unencrypted `ingress`.
     #[cbor(n(7), with = "minicbor::bytes")]
     ingress: Option<Vec<u8>>,
 }
@@ -112,8 +112,8 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// Writes this process's pid into the lock file, for the error message of a second daemon. After a fork, the child that
-    /// continues must call this again.
+    /// Writes this process's pid into the lock file. A second daemon that finds the folder locked shows this pid in its error message.
+    /// After a fork, the child process must call this function again.
     pub fn write_pid(&mut self) -> Result<(), DataDirError> {
         lock_file::write_pid(&mut self.lock).map_err(failed("write", &self.file("lock")))
     }
@@ -145,7 +145,7 @@ impl DataDir {
         }))
     }
 
-    /// Durable on return: both the file and its folder are synced.
+    /// Saves the identity durably: both the file and its folder are synced before this function returns.
     pub fn save_identity(&self, identity: &Identity) -> Result<(), DataDirError> {
         let file = IdentityFile {
             node: identity.node.to_string(),
@@ -187,7 +187,7 @@ impl DataDir {
         self.save("managers", managers.iter().map(line).collect::<String>().as_bytes())
     }
 
-    /// The last assignment: what this node has to run. What `sealer` cannot decrypt is left out.
+    /// Reads the last orders that this node has saved, which say what the node must run. Parts that `sealer` cannot decrypt are left out.
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
@@ -207,7 +207,8 @@ impl DataDir {
         Ok(Some(Orders { index, tasks, secrets: secrets.unwrap_or_default(), next_images: Vec::new(), links, ingress, lease: None }))
     }
 
-    /// If the new assignment cannot be written, the old one is deleted: no assignment is better than an outdated one.
+    /// Saves the node's orders. If they cannot be written, the old file is deleted, because following outdated orders is worse than having
+    /// none.
     pub fn save_assignment(&self, orders: Orders, sealer: &Sealer) -> Result<(), DataDirError> {
         // Do not save `next_images`: only updates need them, and no update continues without a leader.
         let Orders { index, tasks, secrets, next_images: _, links, ingress, lease: _ } = orders;
@@ -219,8 +220,9 @@ impl DataDir {
         })
     }
 
-    /// Writes a file without syncing its folder, so after a power cut the previous version of the file may come back. The reason: the
-    /// thread that writes the assignment also sends the heartbeats, and syncing the folder would delay them by a second wait for the disk.
+    /// Writes a file without syncing its folder. So after a power cut, the file may have its previous content again. We accept this risk
+    /// because the thread that writes the assignment also sends the heartbeats. Syncing the folder would make that thread wait for the disk
+    /// a second time.
     fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.file(name);
         process::replace(&path, bytes, 0o600).map_err(failed("write", &path))

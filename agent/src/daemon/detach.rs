@@ -1,7 +1,8 @@
 //! `discod --detach`: continue in the background, and print the pid of the background process.
 //!
-//! With `--await-record` the background process first waits for one byte on stdin. The process that started `discod` sends this byte after
-//! it has recorded the pid. If that process dies earlier, the background process exits too, because no record would contain its pid.
+//! With `--await-record` the background process first waits for one byte on stdin. The process that started `discod` (the starter) sends
+//! this byte after it has recorded the pid. If the starter dies earlier, the background process exits too, because it would otherwise run
+//! without any record of its pid.
 
 use crate::drivers::syscall::{self, Fork};
 use std::{
@@ -15,7 +16,7 @@ pub enum Detached {
     Done,
     /// The child: it continues in its own session. Its stdout goes to stderr, and its stdin is /dev/null.
     Background,
-    /// The child, if the starter died before it recorded the pid: it must exit.
+    /// The child, if the starter died before recording the pid. The child must exit.
     StarterGone,
 }
 

@@ -11,13 +11,13 @@ use futures_lite::future::block_on;
 use proto::with_timeout;
 use std::time::Duration;
 
-/// The leader gives up a call after three minutes, so the answer must come before that.
+/// The time limit for a call. It is shorter than the three minutes after which the leader stops waiting for the driver's result.
 const ANSWER_MAX: Duration = Duration::from_secs(120);
 
 /// Evaluates an expression in the cluster.js of the first project. Blocks its thread.
 ///
 /// # Errors
-/// The function has failed, or there is no answer. Text for people.
+/// The JavaScript function has failed, or no answer came in time. The error is a message for the user.
 pub fn evaluate(replica: &ReplicaHandle, expression: String) -> Result<(), String> {
     let request = Request::Eval { project: Project::FIRST, expression };
     match block_on(with_timeout(ANSWER_MAX, replica.ask(Principal::Admin, request))) {

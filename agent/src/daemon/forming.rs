@@ -1,9 +1,11 @@
 //! How nodes that have only a config file form one cluster.
 //!
-//! A node that may originate and has seeds first looks for a formed cluster, for `originate_after` (`logic/forming.rs` decides). Meanwhile
-//! it listens, and answers each joining node "not formed yet" with its own id. A node originates no cluster while a node with a
-//! lower id gives it this answer. This works only if the nodes trust each other from the start, through a baked image. Without an image, a
-//! node does not answer others, and it originates a cluster unless it finds one.
+//! A node that may originate and has seeds first looks for an existing cluster, for the time `originate_after`. `logic/forming.rs` decides
+//! when the search ends. During the search, the node answers each join request with "not formed yet" and its own id. A node does not
+//! originate a cluster while it gets this answer from a node with a lower id. So only the node with the lowest id originates.
+//!
+//! This works only if the nodes trust each other from the start, because they were started from the same prebuilt machine image
+//! (`image.rs`). Without an image, a node does not answer other nodes, and it originates a cluster unless it finds one.
 
 use super::{
     config::Config,
@@ -37,7 +39,7 @@ pub enum Formed {
 /// Looks for a cluster until one admits this node, or until this node must originate one.
 ///
 /// # Errors
-/// A seed refused this node for good or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
+/// A seed refused this node permanently or sent an invalid reply, a seed belongs to a cluster for which this node has no token, or a file
 /// cannot be written.
 pub async fn look_around(
     mut applicant: Applicant<'_>,
@@ -80,14 +82,15 @@ pub async fn look_around(
 /// A certificate, its key and the CA's certificate, all DER.
 type Shown = (Vec<u8>, Vec<u8>, Vec<u8>);
 
-/// The certificate that this node shows before it is in a cluster; `None` if it cannot be made.
+/// Makes the certificate that this node presents before it is in a cluster. `None` if the certificate cannot be made.
 fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Shown> {
-    // Joiners talk only to managers, so sign a manager's certificate. The image contains the CA's key, so this node may do that.
+    // Joining nodes talk only to managers, so this node needs a manager's certificate. It can sign one, because the image has the CA's key.
     let certificate = image.authority.sign_manager(applicant.node(), &pki::public_key(applicant.key()).ok()?, wall_ms()).ok()?;
     Some((certificate, applicant.key().to_vec(), image.authority.certificate().to_vec()))
 }
 
-/// Returns only after an error, which it has logged. The node still looks for a cluster.
+/// Answers join requests with "not formed yet". Returns only after an error, which it logs. The search for a cluster continues in that
+/// case.
 async fn answer_joiners(node: NodeId, (certificate, key, ca): Shown, config: &Config, spawner: Spawner) {
     let trust = Trust::new();
     if let Err(error) = trust.install(&certificate, &key, &ca) {

@@ -1,5 +1,6 @@
-//! Reads the files of a baked machine image: the CA of the future cluster (`ca.crt`, `ca.key`) and a token for its workers
-//! (`token`). `disco init --image` writes them. Machines that start from the same image trust each other from the start.
+//! Reads the files of a prebuilt machine image: the CA of the future cluster (`ca.crt`, `ca.key`) and a join token for its workers
+//! (`token`). `disco init --image` writes these files. Machines that boot from the same image share the CA, so they trust each other at
+//! once.
 
 use super::config::Config;
 use crate::{
@@ -50,8 +51,8 @@ impl Image {
         Ok(Image { authority, token })
     }
 
-    /// The record of this token in the new cluster's state. The token admits any number of workers with any labels. A limit would not help,
-    /// because every machine with the image has the CA's key too.
+    /// The record of the image's token in the new cluster's state. The token admits any number of workers with any labels. Limits would add
+    /// no security, because every machine with the image also has the CA's key.
     pub fn token_record(&self, now_ms: u64) -> TokenRecord {
         TokenRecord {
             id: "image".into(),

@@ -8,7 +8,7 @@ use super::{
 use crate::drivers::{ingress::process::Prepared, syscall};
 use std::{io, process::ExitCode};
 
-/// The process goes to the background at once, because the process that started it has already created the socket.
+/// The process goes to the background at once. It does not have to create its socket first, because it inherits the socket from its parent.
 pub fn main() -> ExitCode {
     syscall::tune_memory();
     match begin().and_then(|prepared| prepared.map_or(Ok(()), run)) {
@@ -22,10 +22,11 @@ pub fn main() -> ExitCode {
 
 /// `None`: this is the foreground process, which must exit. The background process continues.
 fn begin() -> io::Result<Option<Prepared>> {
-    // This process may outlive the one that started it, so it must close the files that it inherited.
+    // This process may outlive its parent, so it must close the files that it inherited.
     syscall::close_descriptors_from(4)?;
     let prepared = Prepared::take()?;
-    // Each visitor needs a descriptor, and so does the connection to the task. The usual limit is 1024.
+    // Raise the limit of open files, which is usually 1024. Each visitor needs two descriptors: one for its own connection and one for the
+    // connection to the task.
     syscall::raise_files_max()?;
     Ok((detach(false)? == Detached::Background).then_some(prepared))
 }

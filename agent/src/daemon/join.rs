@@ -1,8 +1,10 @@
-//! How a node joins a cluster. It asks one seed after the other, until one admits it or refuses it for good.
+//! How a node joins a cluster. The node asks one seed after the other, until a seed admits it or refuses it permanently.
 //!
-//! The node saves its key before the first request. After a crash it asks again as the same node: if the first request already used up the
-//! token, the cluster sends the same certificate again. Before it asks, it uses the CA that the token names to check that the server is a
-//! manager. The node never sends the token, but uses it to sign the request.
+//! The node saves its key before the first request, so after a crash it asks again as the same node. If the first request has already used
+//! up the token, the cluster sends the same certificate again.
+//!
+//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The node
+//! never sends the token itself, but uses the token to sign the request.
 
 use super::{
     config::Config,
@@ -51,14 +53,14 @@ pub enum JoinError {
 /// Asks until a cluster admits the node, and saves the certificate and the identity.
 ///
 /// # Errors
-/// A seed refused this node for good or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
+/// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
 pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
     let mut pause = PAUSE_MIN;
     loop {
         match applicant.round(seeds).await? {
             Round::In(identity) => return Ok(*identity),
-            // If only some seeds have a different CA from the token's, another cluster may have taken over their addresses. If all have a
-            // different CA, the token is wrong.
+            // If all seeds have a different CA than the token names, the token is wrong. If only some seeds do, keep trying, because
+            // another cluster may have taken over their addresses.
             Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
                 return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
             }
@@ -75,7 +77,7 @@ pub enum Round {
     In(Box<Identity>),
     Out {
         asked: usize,
-        /// Addresses that showed a different CA from the token's.
+        /// The addresses of the seeds that have a different CA than the token names.
         others: Vec<String>,
         seen: Seen,
     },
@@ -134,7 +136,7 @@ impl<'a> Applicant<'a> {
     /// Asks each seed once, except this node's own address, until one admits this node.
     ///
     /// # Errors
-    /// A seed refused this node for good or sent an invalid reply, or a file cannot be written.
+    /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
     pub async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
         let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
         for address in super::seeds::addresses(seeds).await {
@@ -159,7 +161,7 @@ impl<'a> Applicant<'a> {
         Ok(Round::Out { asked, others, seen })
     }
 
-    /// Logs a problem of a seed, unless it is the same one as last time.
+    /// Logs a problem with a seed, unless the same problem was the last one logged for this seed.
     fn tell(&mut self, address: String, why: String) {
         if self.logged.get(&address) != Some(&why) {
             log::warn!("cannot join yet: {why}");
@@ -192,7 +194,8 @@ fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: 
     if admitted.node != node.to_string() {
         return Err(bad_reply("it admits another node"));
     }
-    // Installing the certificate here runs the checks that TLS will make later, before any file is written.
+    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
+    // any file is written.
     let trust = pki::Trust::new();
     trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
     let identity = trust.identity().expect("the lines above have installed it");

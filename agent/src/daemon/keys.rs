@@ -1,5 +1,5 @@
-//! Keeps the node's certificate and the keyring. Only members of the Raft group have a keyring. Each change applies both to the files on
-//! disk and to the TLS settings.
+//! Manages the node's certificate and the keyring, which holds the cluster's secret keys. Only members of the Raft group have a keyring.
+//! Each change updates both the files on disk and the TLS settings.
 
 use crate::{
     drivers::{
@@ -14,10 +14,10 @@ use crate::{
 use futures_lite::future::or;
 use std::{sync::Arc, time::Duration};
 
-/// How often to check whether the certificate must be renewed; it is valid for 30 days. The real pause is random, so that nodes
-/// created together do not renew together.
+/// How often to check whether the certificate must be renewed. A certificate is valid for 30 days. Each pause is a random part of this
+/// interval, so that nodes that were created together do not all renew at the same time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// Retry soon after the first failure: at the start of the process perhaps no leader is known yet.
+/// The wait after the first failed renewal. It is short, because the process may have just started and not know the leader yet.
 const RETRY_MIN: Duration = Duration::from_secs(1);
 /// When all nodes have to renew, each waits a random part of this time.
 const SPREAD: Duration = Duration::from_secs(2);
@@ -45,7 +45,7 @@ impl Keys {
         Keys { files, trust, due, heard_due }
     }
 
-    /// Saves the keyring and uses it from now on; `None` deletes it. Durable on return.
+    /// Saves the keyring and uses it from now on. `None` deletes the keyring. The change is durable when this function returns.
     ///
     /// # Errors
     /// The CA key in the keyring is not this cluster's (then nothing has changed), or the file cannot be written.
@@ -54,8 +54,8 @@ impl Keys {
         Ok(self.files.save_keyring(keyring)?)
     }
 
-    /// Trusts the authorities that the cluster names, durably, and asks for a new certificate if one is needed. Returns
-    /// true if this changed anything.
+    /// Makes this node trust the cluster's current certificate authorities, and saves them on disk. Requests a new certificate if the node
+    /// needs one. Returns true if anything has changed.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -119,7 +119,7 @@ impl Keys {
     async fn renew(&self, api: &Api, csr: &[u8]) -> Result<(), String> {
         let own = self.trust.identity().ok_or("the node has no certificate")?;
         let Subject::Node(node) = own.subject else { return Err("the present certificate does not belong to a node".into()) };
-        // A manager signs for itself; any other node asks the leader.
+        // A manager signs its own certificate. Any other node asks the leader.
         let certificate = match self.trust.renew(node, &own.public_key, csr) {
             Ok(certificate) => certificate,
             Err(PkiError::NoKeyring) => {

@@ -1,4 +1,4 @@
-//! `discod links`: the process that carries the connections between services (`drivers/links/`). The daemon or the runner starts it, so
+//! `discod links`: the process that forwards the connections between services (`drivers/links/`). The daemon or the runner starts it, so
 //! users need not run this command.
 
 use super::{
@@ -35,11 +35,11 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(PathBuf, PathBuf)
     folder.zip(runner).ok_or_else(|| "`--folder` and `--runner` are needed".into())
 }
 
-/// `None`: this process is not needed any more.
+/// Creates the socket and forks into the background. `None`: this process must exit, because another process does the work.
 fn begin(folder: PathBuf, runner: PathBuf) -> io::Result<Option<Prepared>> {
-    // This process may outlive the one that started it, so it must close the files that it inherited.
+    // This process may outlive its parent, so it must close the files that it inherited.
     syscall::close_descriptors_from(3)?;
-    // Each connection needs two descriptors, and the usual limit is 1024.
+    // Raise the limit of open files, which is usually 1024. Each forwarded connection needs two descriptors.
     syscall::raise_files_max()?;
     let Some(prepared) = Prepared::new(folder, runner)? else { return Ok(None) };
     Ok((detach(false)? == Detached::Background).then_some(prepared))

@@ -9,11 +9,12 @@ use std::time::Duration;
 
 /// After a request, wait this long before returning free memory: more requests are likely to follow.
 const TRIM_AFTER: Duration = Duration::from_secs(10);
-/// Some work is not reported to `Activity` and uses memory too: return memory at least this often.
+/// Return memory at least this often, because some work uses memory without being reported to `Activity`.
 const TRIM_AT_LEAST_EVERY: Duration = Duration::from_secs(60);
 
-/// The allocator keeps the memory that a burst of work needed, and the kernel keeps code pages mapped that ran only once,
-/// at start and join. Without this function the process would stay at its peak size.
+/// Returns unused memory to the kernel after each burst of work. Without this function, the process would stay at its peak size for two
+/// reasons. The allocator keeps the memory that the burst needed. And code that ran only once, for example at the start or for joining,
+/// stays mapped.
 pub async fn give_back(activity: Activity) {
     let mut work = Work::Asked;
     loop {

@@ -1,7 +1,7 @@
 //! Creates a new cluster, with this node as its first member (the code calls this "originate").
 //!
-//! All other files are written before `identity.toml`, and no other node can know of the cluster before that. So if the process ends before
-//! `identity.toml` is written, the next start keeps only the node's key and creates everything else again.
+//! `identity.toml` is written last, and no other node can learn of the cluster before this file exists. So if the process ends earlier, it
+//! is safe to begin again: the next start keeps only the node's key and creates everything else anew.
 
 use super::{
     config::Config,

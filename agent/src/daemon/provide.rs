@@ -1,4 +1,5 @@
-//! Runs provider calls. A call waits for processes or for answers of the cloud, so it occupies a thread until it ends.
+//! Runs calls to the provider, which creates and ends machines. A call blocks while it waits for a process or for the cloud's answer, so
+//! each call runs on a helper thread.
 
 use super::config::ProviderConfig;
 use crate::{
@@ -16,7 +17,7 @@ use proto::Spawner;
 use smol::lock::Semaphore;
 use std::sync::Arc;
 
-/// Calls that run at the same time; further calls wait.
+/// The maximum number of calls that run at the same time. Further calls wait.
 const CALLS_MAX: usize = 3;
 
 /// The provider that this node's configuration names.

@@ -27,7 +27,8 @@ use crate::{
 };
 use std::{sync::Arc, time::Instant};
 
-/// Inputs that are handled together before effects are carried out: together they cost only one transaction in the store.
+/// The maximum number of inputs that are handled before their effects are carried out. A whole batch needs only one transaction in the
+/// store.
 const BATCH: usize = 64;
 
 /// Why the loop ended.
@@ -51,10 +52,10 @@ pub struct Pump {
     pub ingress: Ingress,
     pub script: Script,
     pub api: Arc<Api>,
-    /// Sees each input first and records in the data dir what must survive a restart.
+    /// Gets each input before the replica does, and saves the data that must survive a restart in the data dir.
     pub saved: SavedState,
     pub keys: Keys,
-    /// This loop itself sends the messages for the service manager's watchdog. So if the loop hangs, the service manager notices it.
+    /// The main loop itself sends the messages for the service manager's watchdog, so that the service manager notices if the loop hangs.
     pub service_manager: Option<ServiceManager>,
 }
 
@@ -72,8 +73,9 @@ impl Pump {
                     return ended;
                 }
             }
-            // Each change of the timer wakes the reactor's thread, and each message moves the deadline to a later time. So change the timer
-            // only if the deadline is earlier than before. Then the timer sometimes fires too early, which does no harm.
+            // Setting the timer is expensive, because it wakes the reactor's thread. And each message moves the deadline to a later time.
+            // So set the timer only if the new deadline is earlier than the old one. As a result, the timer sometimes fires too early,
+            // which does no harm.
             let beat = self.service_manager.as_ref().and_then(ServiceManager::deadline).unwrap_or(u64::MAX);
             let deadline = self.clock.instant(self.replica.poll_deadline().min(beat));
             if set_for.is_none_or(|early| deadline < early) {
@@ -127,7 +129,7 @@ impl Pump {
                 Some(provider) => provider.carry_out(id, call),
                 None => self.handle.report(Input::Provided { id, outcome: Provider::absent() }),
             },
-            // The work begins at once on a helper thread, and nothing waits for the future.
+            // The work begins at once on a helper thread, so the returned future can be dropped.
             Effect::Certify { id, call } => drop(helpers::unblock({
                 let handle = self.handle.clone();
                 move || {
@@ -156,7 +158,7 @@ impl Pump {
                 self.api.activity.note(Work::Routine);
                 self.api.changes.notify();
             }
-            // Write the keyring before the next effect is carried out. That effect may be the reply which says that the keyring is stored.
+            // Write the keyring synchronously, because the next effect may be the reply that confirms that the keyring is stored.
             Effect::Keyring(keyring) => {
                 if let Err(error) = self.keys.set_keyring(keyring.as_ref()) {
                     return Some(Ended { failed: true, why: error.to_string() });

@@ -64,8 +64,8 @@ pub fn replica_config(
     })
 }
 
-/// Which Unix users this node's tasks run as. Only a runner that root has started can give each service its own user. `disco` installs such
-/// a runner on each machine; earlier releases did not.
+/// Which Unix users this node's tasks run as. A runner can give each service its own user only if the runner runs as root. `disco` installs
+/// such a runner on each machine, but earlier releases did not install one.
 fn task_users(config: &Config) -> TaskUsers {
     let is_installed = || config.data_dir == Path::new(unit::DATA_DIR) && Path::new(unit::UNIT_FOLDER).join(unit::UNIT).exists();
     match &config.runner {

@@ -1,4 +1,4 @@
-//! `discod` from its command line to its exit code.
+//! The life cycle of `discod`, from parsing its command line to returning its exit code.
 //!
 //! The order of the steps matters. Lock the data dir before reading anything in it. Block signals and detach the process
 //! before the first thread starts. Have an identity before listening. Listen on all sockets before the replica sends
@@ -184,7 +184,8 @@ fn print_error(error: &RunError) -> ExitCode {
 }
 
 fn live(config: Config, build: Build) -> Result<(), RunError> {
-    // Lock the data dir before the fork, so that the starter sees the error if another daemon holds it. The child inherits the lock.
+    // Lock the data dir before the fork. If another daemon holds the lock, the foreground process can then still report the error to its
+    // caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
     if config.detach {
         match detach(config.await_record).map_err(|error| RunError::System("continue in the background", error))? {
@@ -192,7 +193,8 @@ fn live(config: Config, build: Build) -> Result<(), RunError> {
             Detached::Done | Detached::StarterGone => return Ok(()),
         }
     }
-    // Split the memory mapping of our binary before most of its code runs. Then each page fault maps less of the binary.
+    // This call also splits the memory mapping of our binary into small parts, so that each page fault maps fewer pages. Call it early,
+    // before most of the code has run.
     syscall::give_back_memory();
     data_dir.write_pid()?;
     telemetry::start(config.log.clone());
@@ -201,8 +203,8 @@ fn live(config: Config, build: Build) -> Result<(), RunError> {
     let signals_fd = signals::block_signals().map_err(|error| RunError::System("block signals", error))?;
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
-    // Do not use smol::block_on. With it, this thread and the reactor's thread compete for polling the kernel, which wakes the reactor's
-    // thread ten times per event. With this block_on, an event costs two wake-ups: one of the reactor's thread and one of this thread.
+    // Do not use `smol::block_on`. It makes this thread compete with the reactor's thread for polling the kernel, which wakes the reactor's
+    // thread ten times per event. With the `block_on` of `futures_lite`, an event wakes each of the two threads only once.
     let ended = block_on(executor.run(node(config, data_dir, signals_fd, spawner, Program { store: programs.clone(), build })))?;
     if !ended.failed {
         upgrade::become_next(&programs).map_err(|error| RunError::System("start the next program", error))?;
@@ -251,8 +253,8 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     }
 }
 
-/// Reads the lists of seeds in the background. A node that already belongs to a cluster can start without seeds, and reading an unreachable
-/// list takes long to fail.
+/// Downloads the seed lists and passes their addresses to the replica. This runs in the background, because an unreachable list takes long
+/// to fail, and a node that already belongs to a cluster can start without seeds.
 async fn read_lists(lists: Vec<String>, handle: ReplicaHandle) {
     if !lists.is_empty() {
         let found = seeds::addresses(&lists).await;
@@ -262,9 +264,9 @@ async fn read_lists(lists: Vec<String>, handle: ReplicaHandle) {
 
 /// A node that belongs to a cluster. It runs until the process ends.
 ///
-/// The parts are boxed, and a separate function creates them. The locals of a future, even those needed only at its start,
-/// lie on the stack each time it is polled, and every page of them is touched. That cost 0.3 MB that was never returned to
-/// the kernel.
+/// The parts are boxed, and a separate function (`begin`) creates them, to save stack memory. Each poll of a future reserves stack space
+/// for all its locals, even for those that it needs only at its start, and touches every page of that space. This used to cost 0.3 MB that
+/// was never returned to the kernel.
 struct RunningNode {
     ended: BoxedLocal<Ended>,
     background: [smol::Task<()>; 5],
@@ -298,7 +300,7 @@ fn begin(
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
-    // Opening the store writes to it. So first read all other files, because one of them may be damaged.
+    // Opening the store writes to it. So read the node's key and certificates first: if they are damaged, the store stays untouched.
     let store_path = data_dir.file("store.redb");
     let mut store = Store::open(&store_path, Expect::Existing)?;
     let restored = store.load();
@@ -382,7 +384,8 @@ fn begin(
     let store = store::spawn(store, Box::new(completion)).map_err(|error| RunError::System("start the store's thread", error))?;
 
     if program.store.trial().is_none() {
-        // A person may have replaced the program while the node did not run. Then the runner must switch to the new program, too.
+        // An administrator may have replaced the program while the node was not running. Then the runner must switch to the new program,
+        // too.
         let (runner, programs) = (runtime.runner.clone(), program.store.clone());
         spawner.0.spawn(async move { runner.renew(&programs).await }).detach();
     }
@@ -427,13 +430,13 @@ fn runtime(
     Runtime::start(place, node_info, images, spawner, report).map_err(|error| RunError::Tasks(folder.display().to_string(), error))
 }
 
-/// `advertised`: `host:port`.
+/// Returns the host of an address that has the form `host:port`.
 fn host_of(advertised: &str) -> String {
     advertised.rsplit_once(':').map_or(advertised, |(host, _)| host).to_owned()
 }
 
-/// Only a member of the Raft group has a keyring. If this node has one but is not a member, a crash has interrupted a change of its
-/// membership: delete the keyring, because the leader sends it again if necessary.
+/// Loads the keyring. Only a member of the Raft group may have one. If this node has a keyring but is not a member, a crash has interrupted
+/// a change of its membership. The keyring is then deleted, because the leader sends it again if necessary.
 fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Option<Keyring>, RunError> {
     let keyring = keys.files.keyring()?;
     let entitled = restored.member.is_some() || originating;
@@ -448,7 +451,8 @@ fn keyring_of(keys: &Keys, restored: &Restored, originating: bool) -> Result<Opt
     Ok(keyring)
 }
 
-/// Refuse a mix of two nodes' files: TLS would show one node's identity, and the cluster's state would contain the other's.
+/// Checks that the certificate and `identity.toml` belong to the same node. Otherwise this node would have one identity in TLS and another
+/// identity in the cluster's state.
 fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError> {
     let shown = trust.identity().expect("the certificate was just installed");
     if (shown.cluster, &shown.subject) == (identity.cluster, &pki::Subject::Node(identity.node)) {
@@ -457,8 +461,8 @@ fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError>
     Err(RunError::Mixed { shown: shown.subject, in_cluster: shown.cluster, node: identity.node, cluster: identity.cluster })
 }
 
-/// SIGTERM and SIGINT ask the replica to hand over leadership and stop; the second signal ends the process at once. SIGHUP
-/// reads the log filter again and runs the script again.
+/// SIGTERM and SIGINT ask the replica to hand over leadership and stop. If one of them arrives a second time, the process ends at once.
+/// SIGHUP reloads the log filter and runs the script again.
 async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config, programs: ProgramStore) {
     let mut asked = false;
     loop {
@@ -471,8 +475,8 @@ async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config,
             }
             Ok(Signal::Reload) => {
                 let config = config.clone();
-                // Read the file on a helper thread. A person chose its path, and it may be a FIFO or an endless file, which must not block
-                // the daemon.
+                // Read the configuration file on a helper thread. The path comes from the user and may be a FIFO or an endless file.
+                // Reading such a file must not block the daemon.
                 drop(helpers::unblock(move || reload(&config)));
                 handle.report(Input::ReloadScript);
             }

@@ -1,7 +1,7 @@
 //! `discod runner`: the process that runs a node's tasks. The service manager or the daemon starts it, so users need not run this command.
 //!
-//! `discod runner --end FOLDER` ends all tasks that are recorded there. `discod runner --renew SOCKET` switches the runner that listens
-//! there to this program; the tasks keep running. Only a user with the runner's rights may do that.
+//! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER. `discod runner --renew SOCKET` makes the runner that listens at
+//! SOCKET switch to this executable, while its tasks keep running. Only a user with the same rights as the runner may request this switch.
 
 use super::{
     detach::{Detached, detach},
@@ -32,8 +32,8 @@ use std::{
 /// How long tasks may take to end before they are killed.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
-/// `arguments`: the arguments after the word `runner`. If the daemon starts this process, it goes to the background as
-/// soon as its socket exists.
+/// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner goes to the background as soon as its
+/// socket exists.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let arguments: Vec<OsString> = arguments.collect();
@@ -102,7 +102,7 @@ fn parse(arguments: impl Iterator<Item = OsString>) -> Result<(Setting, Option<I
     Ok((setting, inherited))
 }
 
-/// Returns when the runner is not needed any more. The foreground process, which started it, returns at once.
+/// Runs the runner until it is not needed any more. If the runner forks into the background, the foreground process returns at once.
 fn live((setting, inherited): (Setting, Option<Inherited>)) -> io::Result<()> {
     match inherited {
         Some(inherited) => run(Prepared::renewed(setting, inherited)?),
@@ -110,7 +110,8 @@ fn live((setting, inherited): (Setting, Option<Inherited>)) -> io::Result<()> {
     }
 }
 
-/// `None`: this process is not needed any more.
+/// Creates the socket and, if the daemon started this process, forks into the background. `None`: this process must exit, because another
+/// process does the work.
 fn begin(setting: Setting) -> io::Result<Option<Prepared>> {
     // The runner runs for a long time, so it must not keep open files that it inherited from the process that started it.
     syscall::close_descriptors_from(3)?;

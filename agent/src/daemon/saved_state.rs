@@ -1,5 +1,5 @@
-//! What must survive a restart, besides the keys and the store: the node's identity, the addresses of the managers, and the last orders for
-//! this node's tasks. If one of them cannot be saved, the node logs the error and continues.
+//! Saves the data that must survive a restart, apart from the keys and the store: the node's identity, the addresses of the managers, and
+//! the last orders for this node's tasks. If saving fails, the node logs the error and continues.
 
 use super::data_dir::{DataDir, DataDirError, Identity};
 use crate::{
@@ -29,13 +29,13 @@ impl SavedState {
         &self.identity
     }
 
-    /// The managers that this node knew last.
+    /// The most recent list of managers that this node has.
     pub fn managers(&self) -> &[ManagerAddress] {
         &self.managers
     }
 
-    /// The node's last orders, which it follows if no manager answers after a restart. If they cannot be read, it starts no tasks until a
-    /// manager answers.
+    /// Reads the node's last orders, which the node follows if no manager answers after a restart. If the orders cannot be read, the node
+    /// starts no tasks until a manager answers.
     pub fn assignment(&self) -> Option<Orders> {
         self.data_dir.assignment(&self.sealer).unwrap_or_else(|error| {
             log::warn!("{error}; this node starts no tasks until a manager answers");
@@ -57,17 +57,17 @@ impl SavedState {
         }
     }
 
-    /// Saves a new assignment: what this node has to run from now on.
+    /// Saves new orders, which say what this node must run from now on.
     pub fn assign(&self, orders: Orders) {
         if let Err(error) = self.data_dir.save_assignment(orders, &self.sealer) {
-            // Not fatal: the node needs the saved orders only if no manager answers after a restart. It then starts no tasks, because
-            // `save_assignment` has deleted the old orders.
+            // This error is not fatal, because the node needs the saved orders only if no manager answers after a restart. In that case the
+            // node starts no tasks, because `save_assignment` has deleted the old orders.
             log::error!("{error}");
         }
     }
 
-    /// Records that the cluster's first state is durable. From now on, a store without a member id means that this node has left the Raft
-    /// group, not that the cluster is just beginning.
+    /// Records that the new cluster's first state is durable. From now on, a store without a member id means that this node has left the
+    /// Raft group. Until now, it meant that the node still had to create the cluster.
     fn originated(&mut self) {
         self.identity.originating = false;
         if let Err(error) = self.data_dir.save_identity(&self.identity) {

@@ -1,4 +1,5 @@
-//! Seeds: plain addresses and names, and lists in a file or behind an https URL.
+//! Resolves seeds, the addresses that a node asks when it joins a cluster. A seed is an IP address, a host name, or the `file` or `https`
+//! URL of a list of further seeds.
 //!
 //! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it asks
 //! the seeds, so the list may change meanwhile. An unreadable list is not an error: the other seeds may be enough.
@@ -73,7 +74,8 @@ mod tests {
     use std::{io::Write, net::TcpListener, sync::Arc, thread};
     use ureq::tls::{Certificate, RootCerts};
 
-    /// A web server on loopback that serves one page per caller. Also returns the client settings that trust its certificate.
+    /// Starts a web server on loopback that answers each caller with the next of `pages`. Returns its URL, client settings that trust its
+    /// certificate, and its thread.
     fn https(pages: Vec<String>) -> (String, TlsConfig, thread::JoinHandle<()>) {
         let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
         let key = PrivateKeyDer::from(PrivatePkcs8KeyDer::from(signing_key.serialize_der()));

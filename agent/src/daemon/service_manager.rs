@@ -21,15 +21,15 @@ impl ServiceManager {
         Some(ServiceManager { socket, pulse: limit_us.map(|us| Pulse::new(us / 1000, now_ms)) })
     }
 
-    /// Reports that the node listens. Also resets the watchdog's timer. After an upgrade, the previous program in this process may have
-    /// used up part of that time while it shut down.
+    /// Reports that the node is listening. Also resets the watchdog's timer, because after an upgrade, part of the watchdog's time limit
+    /// may have passed while the previous program shut down.
     pub fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {
             log::warn!("cannot tell the service manager that this node is ready: {error}");
         }
     }
 
-    /// Reports that the node works, if a message is due. Called whenever the node is awake.
+    /// Sends a watchdog message if one is due. The main loop calls this each time it wakes up.
     pub fn beat(&mut self, now_ms: u64) {
         if self.pulse.as_mut().is_some_and(|pulse| pulse.try_send(now_ms))
             && let Err(error) = self.send(b"WATCHDOG=1")
@@ -45,7 +45,7 @@ impl ServiceManager {
 
     fn send(&self, state: &[u8]) -> io::Result<()> {
         let socket = UnixDatagram::unbound()?;
-        // Never wait for a service manager that does not read.
+        // Do not block if the service manager is not reading its socket.
         socket.set_nonblocking(true)?;
         socket.send_to(state, &self.socket).map(drop)
     }

@@ -1,6 +1,6 @@
 //! Load shedding: a node that comes near its memory limit accepts less work, so that the kernel does not kill it.
 //!
-//! The node checks its memory use when new work arrives. It needs no timer for this, because an idle node does not need more memory.
+//! The node checks its memory use when new work arrives. It needs no timer for this, because the memory use of an idle node does not grow.
 
 use super::script::Script;
 use crate::{
@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause between two checks: reading the files of each control group costs about 50 us.
+/// The minimum time between two checks. A check is not free: it takes about 50 microseconds for each cgroup whose files it reads.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 struct Seen {

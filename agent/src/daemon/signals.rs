@@ -1,4 +1,5 @@
-//! Signals as events: they wait in a file descriptor until the daemon reads them, and no signal handler runs.
+//! Receives signals through a file descriptor (signalfd(2)). Signals are queued there until the daemon reads them, so no signal handler
+//! runs.
 
 use crate::drivers::syscall::{self, SIGHUP, SIGINT, SIGTERM};
 use smol::Async;

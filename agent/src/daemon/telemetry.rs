@@ -1,8 +1,8 @@
-//! The daemon's log, for people, on stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
+//! Writes the daemon's human-readable log to stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
 //!
-//! Other machines can make a node log a lot. So the length and the rate of the lines are limited, and also the size of the
-//! file that they go to (an instance's `discod.log`). Control characters are escaped: a message cannot forge another log
-//! line. If the reader of stderr is too slow, lines are lost; the daemon never waits for it.
+//! Other machines can cause a node to write many log lines. So there are limits on the length of a line, on the rate of lines, and on the
+//! size of the log file (an instance's `discod.log`). Control characters are escaped, so that a message cannot forge another log line. The
+//! daemon never waits for the reader of stderr. If the reader is too slow, lines are lost.
 
 use crate::{
     drivers::{
@@ -22,11 +22,11 @@ use std::{
 };
 use time::UtcDateTime;
 
-/// Which lines are wanted: `info`, `debug`, `warn,agent::logic=debug`.
+/// Selects the lines to log. Examples: `info`, `debug`, `warn,agent::logic=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filter {
     default: LevelFilter,
-    /// Longest target first.
+    /// The level of each log target, sorted so that the longest target comes first.
     targets: Vec<(String, LevelFilter)>,
 }
 
@@ -148,7 +148,7 @@ const PIPE_BYTES: usize = 4096;
 /// Writes as much to stderr as it accepts without blocking. Returns false if it accepts nothing.
 fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     let mut stderr = io::stderr();
-    // Write a whole line to a file with one call: with O_APPEND, the lines of two processes then do not mix.
+    // If stderr is a file, write the whole line with one call. With O_APPEND, the lines of two processes then do not mix.
     let piece_bytes = if into_file { bytes.len().max(1) } else { PIPE_BYTES };
     for (number, piece) in bytes.chunks(piece_bytes).enumerate() {
         let takes_more = syscall::poll([Some((stderr.as_fd(), Ready::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
@@ -235,8 +235,8 @@ impl Flow {
     }
 }
 
-/// If stderr is a file that grew too large, keeps only its newest part. This needs O_APPEND: without it, the next write
-/// would go to the old offset and leave a hole before it.
+/// If stderr is a file that grew too large, keeps only its newest part. This works only if the file was opened with O_APPEND. Otherwise the
+/// next write would go to the old offset and leave a hole in the file.
 fn shorten_log() -> io::Result<()> {
     let mut log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let metadata = log.metadata()?;

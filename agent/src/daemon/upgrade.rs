@@ -31,8 +31,8 @@ pub fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// Called after the node has stopped its work. If an upgrade has chosen another program, this process becomes that program. If the node
-/// must start again, it starts the same program. Otherwise the function returns.
+/// Called after the node has stopped its work. If an upgrade has chosen another program, this function starts that program in this process
+/// (execve(2)). If the node only has to restart, the function starts the current program again in the same way. Otherwise it returns.
 ///
 /// # Errors
 /// A program that has worked before cannot be started, or this program cannot start again.
@@ -56,7 +56,8 @@ fn arguments() -> impl Iterator<Item = OsString> {
     std::env::args_os().skip(1).filter(|argument| argument != "--detach" && argument != "--await-record")
 }
 
-/// New local instances get a copy of the program that runs here, which may have come with an upgrade.
+/// Changes the configuration of the `local` provider so that new instances get a copy of the running program. After an upgrade, the running
+/// program may differ from the configured one.
 pub fn with_own_program(kind: &ProviderConfig, programs: &ProgramStore) -> ProviderConfig {
     match (kind, programs.running()) {
         (ProviderConfig::Local { root, .. }, Some(binary)) => ProviderConfig::Local { root: root.clone(), binary },

@@ -1,9 +1,9 @@
-//! The `discod` programs that a node offers for download to new machines: the running program, those of upgrades (`programs/` in the
-//! data dir), and those for other architectures (`artifacts/` there).
+//! The `discod` binaries that a node offers to new machines for download. These are the running program, the programs stored for upgrades
+//! (in `programs/` in the data dir), and the programs for other architectures (in `artifacts/` in the data dir).
 //!
-//! A program's name is its SHA-256, so it does not matter where it came from. The installer puts a program into the folder
-//! under its final name only when it is complete and the digest is correct. The running program is read from
-//! `/proc/self/exe`, which stays the same when the file on disk is replaced.
+//! A program's name is its SHA-256, so it does not matter which of these places the file comes from. The installer puts a program into the
+//! folder under its final name only when it is complete and the digest is correct. The running program is read from `/proc/self/exe`, which
+//! stays the same when the file on disk is replaced.
 
 use crate::drivers::{helpers, plain_file};
 use async_channel::Receiver;

@@ -1,7 +1,7 @@
-//! The memory limits of this process, and how much of them is in use, from its control groups (v2).
+//! Reads the memory limits of this process, and the current usage, from its control groups (cgroup v2).
 //!
-//! Kernel, Documentation/admin-guide/cgroup-v2.rst, "Memory": the `memory.max` of every group up to the root applies and may
-//! change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
+//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. The `memory.max` of every group up to the root
+//! applies, and may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
 
 use super::runner::cgroup;
 use std::{
@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The control groups that contain this process. It shares their limits with other processes.
+/// The control groups that contain this process. Other processes in these groups count against the same limits.
 #[derive(Clone, Debug)]
 pub struct Caps(Vec<PathBuf>);
 
@@ -21,7 +21,8 @@ impl Caps {
         (!groups.is_empty()).then_some(Caps(groups))
     }
 
-    /// For the group closest to its limit: the bytes in use that the kernel cannot reclaim, and the limit. `None`: there is no limit.
+    /// Finds the group that is closest to its limit. Returns the group's usage in bytes, without memory that the kernel can reclaim, and
+    /// the group's limit. Returns `None` if no group has a limit.
     pub fn nearest(&self) -> Option<(u64, u64)> {
         let usage = |group: &PathBuf| {
             let max = number(group, "memory.max")?;

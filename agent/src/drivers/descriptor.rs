@@ -21,7 +21,8 @@ pub async fn send(through: &Async<UnixStream>, descriptor: impl AsFd) -> io::Res
     send_with(through, descriptor, &[]).await
 }
 
-/// Like `send`, with bytes that follow. Everything is sent at once, so several callers can share the connection.
+/// Like `send`, but also sends `bytes` after the first byte. Everything is sent in one system call, so several callers can share the
+/// connection.
 ///
 /// # Errors
 /// The other process is gone, or does not read.
@@ -33,7 +34,7 @@ pub async fn send_with(through: &Async<UnixStream>, descriptor: impl AsFd, bytes
         control.push(SendAncillaryMessage::ScmRights(&descriptors));
         Ok(sendmsg(stream, &[IoSlice::new(&[1]), IoSlice::new(bytes)], &mut control, SendFlags::NOSIGNAL)?)
     };
-    // The kernel takes a short message as a whole or not at all.
+    // The kernel sends a short message either completely or not at all.
     match through.write_with(send).await? {
         sent if sent == 1 + bytes.len() => Ok(()),
         _ => Err(ErrorKind::WriteZero.into()),

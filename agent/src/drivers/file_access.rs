@@ -17,10 +17,11 @@ const SEARCH: u32 = 0o001;
 const WRITE: u32 = 0o002;
 const READ: u32 = 0o004;
 
-/// Describes, as text for people, which of these files this process can read or write but an unrelated user cannot. The text is empty if
-/// there are no such files, if the disk does not answer in time, or while another such check runs. Access control lists are not considered.
+/// Returns a message for the user that lists the files in `paths` that this process can read or write but an unrelated Unix user cannot.
+/// The message is empty if there are no such files, if the disk does not answer in time, or if another call of this function is still
+/// running. Access control lists are not considered.
 pub async fn lost(paths: Vec<String>) -> String {
-    // Only one thread may wait for a disk that hangs: other work needs the helper threads.
+    // Run only one check at a time. If the disk hangs, further checks would block all helper threads, which other work needs.
     static LOOKS: AtomicBool = AtomicBool::new(false);
     if LOOKS.swap(true, Ordering::Relaxed) {
         return String::new();
@@ -48,7 +49,7 @@ fn lost_to_others(paths: &[String]) -> String {
     [part("read", &read), part("write to", &write)].into_iter().flatten().collect::<Vec<_>>().join(", or ")
 }
 
-/// Whether every user has this permission for a file, and may enter the folders around it.
+/// Whether every user has this permission for a file, and may enter all of its parent folders.
 fn is_open(path: &Path, permission: u32) -> bool {
     let Ok(path) = fs::canonicalize(path) else { return false };
     let has = |path: &Path, permission| fs::metadata(path).is_ok_and(|about| about.permissions().mode() & permission != 0);
@@ -62,7 +63,7 @@ mod tests {
 
     #[test]
     fn permissions_that_other_users_lack_are_named() {
-        // Not in `TMPDIR`: the folders around it may be closed to other users.
+        // Do not use `TMPDIR`, because other users may have no access to its parent folders.
         let folder = tempfile::tempdir_in("/tmp").expect("a temporary folder");
         let place = |name: &str, mode| {
             let path = folder.path().join(name);

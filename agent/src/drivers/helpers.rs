@@ -1,7 +1,7 @@
 //! Runs blocking work (starting processes, listing folders) on helper threads. The threads end when there is no more work.
 //!
-//! We do not use `smol::unblock`: it keeps its threads for ever, and each wakes up twice a second to check for work. That is
-//! half of all the wake-ups an idle follower may have.
+//! We do not use `smol::unblock`: it keeps its threads for ever, and each wakes up twice a second to check for work. These wake-ups alone
+//! would use half of the wake-up budget of an idle Raft follower.
 
 use futures_lite::FutureExt;
 use std::{
@@ -14,7 +14,7 @@ use std::{
 
 /// Maximum number of threads. More work waits in the queue.
 const THREADS_MAX: usize = 16;
-/// Unused stack takes no memory.
+/// The stack size of a helper thread. The unused part of a stack takes no physical memory.
 const STACK_BYTES: usize = 512 * 1024;
 /// How often to try again when the system cannot start a thread.
 const RETRY: Duration = Duration::from_millis(500);
@@ -28,11 +28,11 @@ struct Pool {
 
 static POOL: Mutex<Pool> = Mutex::new(Pool { queue: VecDeque::new(), threads: 0 });
 
-/// Runs `work` on a helper thread, even if the future is never polled. The work waits only while all threads are busy or none can be
+/// Runs `work` on a helper thread, even if the future is never polled. The work waits only while all threads are busy or no thread can be
 /// started. It never runs on the calling thread, because it would block everything else there.
 ///
 /// # Panics
-/// If `work` does.
+/// If `work` panics.
 pub fn unblock<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> impl Future<Output = T> + Send {
     let (done, outcome) = async_channel::bounded(1);
     let job = Box::new(move || {

@@ -1,10 +1,12 @@
-//! The handle through which all outside events reach the replica, each as an `Input`.
+//! The queues through which all outside events reach the replica, each as an `Input`. The replica is this node's cluster logic, a state
+//! machine without I/O. An event loop (the pump) takes inputs from the queues and passes them to the replica. The replica responds with
+//! effects, which are I/O actions for the drivers to perform.
 //!
-//! There are three queues, because they treat overload differently:
+//! There are three queues, because overload is handled differently for each kind of input:
 //! - `results`: reports of this node's drivers, mostly results of effects (persisted, launched, unreachable …). An effect has at most one
-//!   result, so the queue needs no bound. It never refuses a report, because the replica might wait for it for ever.
+//!   result, so the queue needs no bound. The queue must never drop a report, because the replica might then wait for that report for ever.
 //! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so does its sender.
-//! - `requests`: requests of people and nodes. When it is full, the caller gets `Busy` at once.
+//! - `requests`: requests of users and nodes. When the queue is full, the caller gets `Busy` at once.
 
 use crate::model::{
     digest::Digest,
@@ -93,7 +95,8 @@ impl ReplicaHandle {
         }
     }
 
-    /// On a manager: the login that a project uses for a registry (`Image::registry`), if it has one. See `SecretValue::as_login`.
+    /// Returns the login that a project uses for a registry (`Image::registry`), if the project has one. Call this only on a manager. See
+    /// `SecretValue::as_login`.
     ///
     /// # Errors
     /// The replica cannot answer now.
@@ -105,7 +108,7 @@ impl ReplicaHandle {
         }
     }
 
-    /// From which nodes this node can get an image.
+    /// Returns the nodes from which this node can get an image.
     ///
     /// # Errors
     /// The replica cannot answer now.
@@ -139,7 +142,7 @@ impl ReplicaHandle {
         let _ = self.0.results.try_send(input);
     }
 
-    /// Sends the answer to the caller. It is no error if the caller has stopped waiting.
+    /// Sends the answer to the caller. Does nothing if the caller has stopped waiting.
     pub fn answer(&self, ticket: Ticket, answer: Answer) {
         let reply = self.waiting().replies.remove(&ticket);
         if let Some(reply) = reply {

@@ -1,6 +1,6 @@
 //! Lock files. Only one process at a time can lock such a file, and other processes can read the id of that process in it.
 //!
-//! The kernel releases the lock when the process ends, however it ends. The process id in the file is used only in an error message.
+//! The kernel releases the lock when the process ends, even if it crashes. The process id in the file is used only in an error message.
 
 use std::{
     fs::{File, OpenOptions, TryLockError},
@@ -11,7 +11,7 @@ use std::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds the lock. Until it calls [`write_pid`], `pid` is empty or that of an earlier process.
+    /// Another process holds the lock. Until it calls [`write_pid`], `pid` is empty or is the id of an earlier holder.
     #[error("process {pid} holds it")]
     Held { pid: String },
     #[error(transparent)]

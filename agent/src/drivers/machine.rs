@@ -18,12 +18,12 @@ pub fn cpus() -> u32 {
     thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
 }
 
-/// Memory in bytes; 0 if the kernel does not say.
+/// Memory in bytes; 0 if the kernel does not report it.
 pub fn memory() -> u64 {
     memory_field("MemTotal:")
 }
 
-/// The memory in bytes that programs can still get; 0 if the kernel does not say.
+/// The memory in bytes that programs can still get; 0 if the kernel does not report it.
 pub fn memory_available() -> u64 {
     memory_field("MemAvailable:")
 }
@@ -41,7 +41,7 @@ fn memory_field(name: &str) -> u64 {
 pub struct Busy {
     /// All processors of the machine. This process may be allowed to use fewer: see [`cpus`].
     pub cpus: u32,
-    /// The sum of all processors, in microseconds.
+    /// The busy time, summed over all processors, in microseconds.
     pub busy_us: u64,
 }
 
@@ -49,7 +49,7 @@ pub struct Busy {
 pub fn busy() -> Busy {
     let stat = fs::read_to_string("/proc/stat").unwrap_or_default();
     let cpus = stat.lines().filter(|line| line.starts_with("cpu")).count().saturating_sub(1);
-    // user, nice, system, idle, waiting for disks, interrupts, soft interrupts, taken by other virtual machines
+    // The columns are: user, nice, system, idle, iowait, irq, softirq, steal.
     let ticks: Vec<u64> = stat.lines().next().unwrap_or_default().split_whitespace().filter_map(|word| word.parse().ok()).take(8).collect();
     let idle = [3, 4].iter().filter_map(|index| ticks.get(*index)).sum::<u64>();
     Busy { cpus: cpus as u32, busy_us: ticks.iter().sum::<u64>().saturating_sub(idle) * TICK_US }

@@ -10,13 +10,13 @@ use std::{
     sync::OnceLock,
 };
 
-/// The address ranges of our binary's code and constants: readable, not writable, and without pages that differ from the
-/// file. Relocated pointers do differ, although they are read-only by now.
+/// The address ranges of our binary's code and constants: readable, not writable, and without pages that differ from the file. Ranges with
+/// relocated pointers are excluded. They are read-only after startup, but the loader has modified them.
 ///
 /// # Errors
 /// `/proc/self` cannot be read.
 pub(super) fn of_own_binary() -> io::Result<&'static [Range<usize>]> {
-    // The ranges never change. Look them up only once: `release_code_pages` splits them, which makes the list of mappings long.
+    // The ranges never change. Look them up only once, because `release_code_pages` splits them, which makes the list of mappings long.
     static KNOWN: OnceLock<Vec<Range<usize>>> = OnceLock::new();
     match KNOWN.get() {
         Some(known) => Ok(known),

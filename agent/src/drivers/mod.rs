@@ -1,4 +1,5 @@
-//! Drivers carry out the effects that the logic decided, and report the results. They make no decisions, and depend only on `model`.
+//! Drivers do the daemon's I/O. The cluster logic decides on actions, called effects. The drivers perform these effects and report the
+//! results. They make no decisions, and depend only on `model`.
 
 pub mod acme;
 pub mod api;

@@ -1,7 +1,7 @@
 //! Posts notices about problems to an address outside the cluster.
 //!
-//! One JSON object serves several receivers. Slack, Mattermost and others read `text`, and Discord reads `content`. Programs read the other
-//! fields. `docs/json.md` describes all of them.
+//! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others read `text`, and Discord reads `content`.
+//! Programs read the other fields. `docs/json.md` describes all of them.
 
 use super::helpers;
 use crate::model::notice::{Notice, Problem, shown};
@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// Discord accepts 2000 characters.
+/// Discord accepts at most 2000 characters per message.
 const TEXT_CHARS_MAX: usize = 1900;
 
 /// # Errors

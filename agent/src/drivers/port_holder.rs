@@ -1,4 +1,4 @@
-//! Names the program that is using a port, so that a person knows what to stop.
+//! Names the program that is using a port, so that the user knows what to stop.
 
 use std::{
     fs,
@@ -17,8 +17,8 @@ pub fn explain(error: io::Error, port: u16) -> io::Error {
     }
 }
 
-/// Describes the program that listens on the port, for example `nginx (process 12)`. `None`: only a user with more rights can see the
-/// program.
+/// Describes the program that listens on the port, for example `nginx (process 12)`. Returns `None` if the program cannot be found, usually
+/// because it belongs to another Unix user.
 fn holder(port: u16) -> Option<String> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
     let sockets: Vec<String> = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listening(line, port)).collect();

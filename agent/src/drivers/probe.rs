@@ -21,18 +21,18 @@ pub fn spawn_new(command: &mut Command) -> io::Result<Child> {
     let began = Instant::now();
     loop {
         match command.spawn() {
-            // Try again: another thread may have forked a child while the file was open for writing. The child keeps the file open until
-            // its own execve(2).
+            // Retry on ETXTBSY. Another thread may have forked a child while the file was open for writing. That child inherits the
+            // descriptor, and the file cannot be executed until the child closes it by calling execve(2).
             Err(error) if error.kind() == ErrorKind::ExecutableFileBusy && began.elapsed() < ANSWERS_WITHIN => thread::sleep(BUSY_PAUSE),
             started => return started,
         }
     }
 }
 
-/// What a program prints if it gets these arguments. The program must end soon.
+/// Runs a program with these arguments and returns its standard output. The program must end soon.
 ///
 /// # Errors
-/// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs. The text is for people.
+/// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs. The error's text is meant for the user.
 pub fn answer_of(path: &Path, arguments: &[&str]) -> io::Result<String> {
     let unfit = |why: String| Error::new(ErrorKind::InvalidInput, format!("the program does not run on this machine: {why}"));
     let mut command = Command::new(path);

@@ -79,7 +79,7 @@ impl ProcessRecord {
         Ok(self.hold()?.is_some())
     }
 
-    /// Whether this is a child of the current process. A child that has ended counts until it is reaped.
+    /// Whether this is a child of the current process. This is also true for a child that has exited but has not been reaped yet.
     pub fn is_child(&self) -> bool {
         let is_ours = parent_of(self.pid) == Some(std::process::id()) && stat_field(self.pid, 19) == Some(self.started);
         is_ours && boot().is_ok_and(|boot| boot == self.boot)
@@ -136,7 +136,7 @@ pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     syscall::end_after(within_s);
     let error = command.exec();
     syscall::end_after(0);
-    // Ignore SIGPIPE again. std has reset the signal to its default action, which the other program would have expected.
+    // Ignore SIGPIPE again. Before the failed execve(2), `Command::exec` reset this signal to its default action for the new program.
     syscall::ignore_broken_pipes();
     error
 }
@@ -164,7 +164,7 @@ pub fn session_of(pid: u32) -> Option<u32> {
     stat_field(pid, 3)
 }
 
-/// A field of proc_pid_stat(5), counted from the one after the program's name.
+/// Reads a field of proc_pid_stat(5). Field 0 is the first field after the program's name.
 fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.get(stat.rfind(')')? + 2..)?.split(' ').nth(field)?.parse().ok()
@@ -173,7 +173,7 @@ fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
 /// Kills all processes of a session. Does not kill `leader` itself. `leader` must be this process or a child that is not reaped yet;
 /// otherwise its id could belong to another session. Also does not kill processes that have started their own session.
 pub fn end_session(leader: u32) {
-    // A process may fork while we search.
+    // Repeat the search, because a process may fork while we search.
     for _ in 0..SEARCHES_MAX {
         let Ok(running) = all() else { return };
         let left: Vec<(u32, u64)> = running.filter(|(pid, _)| *pid != leader && session_of(*pid) == Some(leader)).collect();
@@ -230,8 +230,8 @@ pub fn replace_through(unfinished: &Path, path: &Path, bytes: &[u8], mode: u32) 
     fs::rename(unfinished, path)
 }
 
-/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file, but after a power cut both
-/// may be lost. Use it for data that may be lost, on threads that must not block.
+/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file, but after a power cut both versions may be
+/// lost. Use this function on threads that must not block, and only for data whose loss is acceptable.
 ///
 /// # Errors
 /// The file cannot be written or renamed.
@@ -241,7 +241,8 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     fs::rename(&unfinished, path)
 }
 
-/// Waits until the name of a new file is on the disk too. Without it, the file may be missing after a power cut.
+/// Syncs the folder that contains `path`, so that the file's directory entry is on the disk. Without this call, the file may be missing
+/// after a power cut.
 ///
 /// # Errors
 /// As open(2) and fsync(2).

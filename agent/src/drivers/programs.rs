@@ -1,9 +1,10 @@
-//! The programs that upgrades bring to this node, and the choice of the program to run.
+//! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which program runs.
 //!
-//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::program`). The
-//! machine's service manager always starts the installed program, which then becomes the chosen one by execve(2): the process
-//! keeps its pid, and its tasks continue. If a program on trial is not confirmed within the trial time, an alarm ends the
-//! process. The kernel keeps the alarm over execve(2), so it also ends a program that hangs at its first instruction.
+//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::program`). The machine's
+//! service manager always starts the originally installed program. That program then replaces itself with the chosen program through
+//! execve(2), so the process keeps its pid and the tasks keep running. A new program first runs on trial. If the upgrade does not confirm
+//! it within the trial time, an alarm signal kills the process, and the node returns to the previous program. The kernel keeps the alarm
+//! across execve(2), so the alarm also kills a program that hangs at its first instruction.
 
 use super::{
     artifacts::{Artifacts, Digest, Hasher},
@@ -30,14 +31,14 @@ use std::{
     time::SystemTime,
 };
 
-/// The file name of every program: scripts and people look for this name.
+/// The file name of every program: scripts and administrators look for this name.
 const NAME: &str = "discod";
 /// The beginning of a program's name while it is being written.
 const UNFINISHED: &str = ".new-";
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
 /// How many programs stay on disk. The oldest ones are deleted first, except those that the node may still have to start.
 const PROGRAMS_KEPT: usize = 8;
-/// Bytes that must stay free on the disk after a program was received, because the node itself has to write.
+/// This many bytes must still be free after a program was received, because the node needs disk space for its own data.
 const DISK_RESERVE: u64 = 32 * 1024 * 1024;
 
 /// The programs in `programs/`. Clones share their state.
@@ -136,14 +137,14 @@ impl ProgramStore {
         self.lock().clone()
     }
 
-    /// The trial of the running program, if it is not confirmed yet.
+    /// Returns the trial of the running program, or `None` if the program is not on trial.
     pub fn trial(&self) -> Option<Trial> {
         let trial = self.lock().trial.clone().filter(|trial| trial.begun)?;
         self.own().is_ok_and(|own| own.as_str() == trial.program).then_some(trial)
     }
 
-    /// Called when a program has just started. If it is the installed one, returns the program to run instead. `None`: continue with the
-    /// running program.
+    /// Called at startup. If the running program is the installed program but another program is chosen, returns that other program.
+    /// Returns `None` if the running program should continue.
     ///
     /// # Errors
     /// The running program cannot be read, or the record cannot be written.
@@ -164,7 +165,8 @@ impl ProgramStore {
     }
 
     /// Must be called when this process is asked to end. After that, no other program starts in this process. This also cancels a trial
-    /// that has not begun: at the next start, the person who asked for the trial may no longer be there to confirm it.
+    /// that has not begun yet. Otherwise the trial would begin at the next start, when the administrator who requested it may no longer be
+    /// available to confirm it.
     pub fn stay(&self) {
         self.0.restarts.store(false, Ordering::Relaxed);
         self.0.starts_again.store(false, Ordering::Relaxed);
@@ -194,7 +196,8 @@ impl ProgramStore {
         self.change(Programs::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
     }
 
-    /// Replaces this process by another program. Returns only if that fails; a trial is then over.
+    /// Replaces this process by another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
+    /// failed.
     pub fn start(&self, start: &Start, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
         let path = self.path(&start.program);
         log::info!("starting program {}{}", short(&start.program), if start.within_s.is_some() { ", on trial" } else { "" });
@@ -220,7 +223,8 @@ impl ProgramStore {
     /// log. Other errors: a file cannot be read or written.
     pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<()> {
         if std::process::id() == 1 {
-            // signal(7), pid_namespaces(7): only a signal with a handler reaches the first process.
+            // Process 1 receives only signals for which it has a handler (signal(7), pid_namespaces(7)), so the trial's alarm could not
+            // kill it.
             let why = "discod is process 1 of a container, so the kernel could not end a program that hangs: replace the container's image";
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
@@ -255,7 +259,7 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Gives up the running program: the previous one starts when this process has stopped its work.
+    /// Marks the trial of the running program as failed. The previous program starts when this process has stopped its work.
     ///
     /// # Errors
     /// The record cannot be written.
@@ -285,8 +289,8 @@ impl ProgramStore {
     /// time.
     ///
     /// # Errors
-    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little would stay free. Other errors: a file
-    /// cannot be written.
+    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little disk space would remain. Other errors: a
+    /// file cannot be written.
     pub fn take(&self, wanted: &Digest, length: u64, pieces: &Receiver<Vec<u8>>) -> io::Result<()> {
         let (unfinished, mut file) = self.unfinished(length)?;
         let mut hasher = Hasher::default();
@@ -300,7 +304,8 @@ impl ProgramStore {
         self.finish(file, &unfinished, wanted)
     }
 
-    /// Keeps a copy of the running program: if the next one fails, this one must still exist, even if the installed file has changed.
+    /// Stores a copy of the running program, so that the node can return to it if the next program fails. The installed file is not enough,
+    /// because it may have changed by then.
     fn keep_own(&self, own: &Digest) -> io::Result<()> {
         if self.has(own) {
             return Ok(());
@@ -386,7 +391,7 @@ impl Drop for Unfinished {
     }
 }
 
-/// The first digits of a digest, enough for people.
+/// Shortens a digest for display.
 pub fn short(program: &str) -> &str {
     program.get(..12).unwrap_or(program)
 }

@@ -13,7 +13,8 @@ pub fn wall_ms() -> u64 {
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
 }
 
-/// The rule of this machine's time zone, from `TZ` or /etc/localtime (tzset(3)). Empty: UTC, or the zone is not known.
+/// Returns the POSIX TZ rule of this machine's time zone, like `JST-9`, from `TZ` or /etc/localtime (tzset(3)). The result is empty if the
+/// zone is UTC or unknown.
 pub fn zone_rule() -> String {
     rule_of(&env::var("TZ").unwrap_or_else(|_| "/etc/localtime".into()))
 }

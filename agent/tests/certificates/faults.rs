@@ -1,4 +1,5 @@
-//! An authority that is slow, refuses, forgets orders or limits its callers: pebble behind a proxy that causes these faults.
+//! Tests ordering from a certificate authority that is slow, refuses requests, forgets orders or applies rate limits. The authority is
+//! pebble, a test server for the ACME protocol. A proxy in front of pebble injects these faults.
 
 use crate::{
     answer_challenges,
@@ -30,10 +31,11 @@ enum Fault {
     Slow,
 }
 
-/// The fault for the requests whose first line contains this text.
+/// The current fault, and a text that selects the requests to which it applies. The text must occur in the request's first line.
 static FAULT: Mutex<Option<(&str, Fault)>> = Mutex::new(None);
 
-/// Starts the proxy. Pebble builds its URLs from the header `Host`, so all later requests pass the proxy, too.
+/// Starts the proxy. Pebble builds its URLs from the header `Host`, so the URLs in its answers point to the proxy, and all later requests
+/// also go through the proxy.
 fn proxy(pebble: &Pebble) -> CertificateAuthority {
     let CertifiedKey { cert, signing_key } = generate_simple_self_signed(["127.0.0.1".to_owned()]).expect("a valid name");
     let key = PrivateKeyDer::Pkcs8(signing_key.serialize_der().into());
@@ -68,7 +70,7 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
     pebble.write_all(&[head.join("\r\n").as_bytes(), b"\r\nConnection: close\r\n\r\n", &body].concat())?;
     let mut answer = Vec::new();
     pebble.read_to_end(&mut answer)?;
-    // Pebble refuses some nonces. Only an answer of success is held back.
+    // Hold back only successful answers. Pebble refuses some nonces at random, and the client must see these refusals so that it retries.
     if fault.is_some() && answer.starts_with(b"HTTP/1.1 200") {
         return caller.read(&mut [0]).map(drop);
     }
@@ -105,7 +107,7 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     };
     let go_on = CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None };
 
-    // A refusal counts for the brakes in the leader's plan. After the other result, the leader repeats the same step.
+    // "refused" ends the order, and counts towards the leader's limits on failed orders. After "again", the leader repeats the same step.
     for (call, path, fault, wanted) in [
         (&order, "/order-plz", Fault::Problem(403, "rejectedIdentifier"), ("refused", None)),
         (&order, "/order-plz", Fault::Problem(429, "rateLimited"), ("refused", Some(600_000))),

@@ -1,4 +1,4 @@
-//! Orders certificates from pebble, which behaves as Let's Encrypt does. Needs `pebble`, `ip` and `unshare`.
+//! Orders certificates from pebble, a test server that behaves like Let's Encrypt. Needs the programs `pebble`, `ip` and `unshare`.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -28,7 +28,8 @@ use std::{
     thread,
 };
 
-/// A web server that answers challenges as each node of a cluster does: it only knows the thumbprint.
+/// Starts a web server that answers the authority's HTTP challenges. Like a node of a real cluster, the server knows only the thumbprint of
+/// the account's key.
 fn answer_challenges(thumbprint: String) {
     let listener = TcpListener::bind("127.0.0.1:80").expect("port 80 is free in these namespaces");
     thread::spawn(move || {
@@ -61,7 +62,8 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
-/// Repeats each step, because a leader can die after a step and before the log has the result. Then the next leader repeats the step.
+/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log,
+/// so that the next leader repeats the step.
 #[test]
 fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let names: Vec<String> = (0..15).map(|n| format!("n{n}.example.org")).collect();
@@ -124,7 +126,7 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     assert_eq!(pebble.issued(), names.len(), "no certificate is issued twice");
 }
 
-/// Authorities accept only a DNS record as proof for such a name.
+/// For a wildcard name, authorities accept only a DNS record as proof of ownership.
 #[test]
 fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     if !inside("a_name_with_an_asterisk_is_proved_by_a_dns_record", &[]) {
@@ -137,7 +139,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
-    // Takes the place of cluster.js.
+    // This closure replaces the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {
         let arguments = expression.strip_prefix("cluster.set_text(").and_then(|rest| rest.strip_suffix(')')).expect("it sets a text");

@@ -1,8 +1,8 @@
-//! Pebble, the certificate authority for tests of Let's Encrypt, in network and mount namespaces of its own.
+//! Runs pebble, the certificate authority that Let's Encrypt provides for tests, in separate network and mount namespaces.
 //!
 //! To check who owns a name, a certificate authority sends a request to port 80 of the name's address. Inside the namespaces, that port is
 //! free, and `/etc/hosts` gives the tests' names the address 127.0.0.1. Pebble uses a DNS server of its own, `pebble-challtestsrv`, in
-//! which tests can set records. No other network exists there, so no test can ask a real resolver.
+//! which tests can set records. The namespaces have no other network, so no test can ask a real resolver.
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
 use std::{
@@ -17,10 +17,11 @@ const MANAGEMENT: &str = "127.0.0.1:15000";
 const DNS: &str = "127.0.0.1:8053";
 /// Where tests set DNS records: `POST /set-txt` and `/clear-txt`.
 pub const RECORDS: &str = "127.0.0.1:8055";
-/// The life of a certificate that no test renews.
+/// A certificate lifetime that is long enough that no renewal becomes due during a test.
 pub const LONG_SECS: u64 = 90 * 24 * 3_600;
 
-/// Whether this process is inside the namespaces. If not, runs the test with this name there, and panics if it fails.
+/// Whether this process is inside the namespaces. If not, runs the test named `test` in a child process inside new namespaces, and panics
+/// if that test fails.
 pub fn inside(test: &str, names: &[String]) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -31,7 +32,7 @@ pub fn inside(test: &str, names: &[String]) -> bool {
     let root = Command::new("id").arg("-u").output().is_ok_and(|output| output.stdout == b"0\n");
     let mut command = Command::new("unshare");
     command.args(["--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc"]).args((!root).then_some("--map-root-user"));
-    // The first process of a pid namespace ignores Ctrl-C, so the test is its child.
+    // The first process of a pid namespace ignores Ctrl-C, so make a shell the first process, and run the test as its child.
     command.args(["sh", "-ec", "ip link set lo up; mount --bind \"$0\" /etc/hosts; \"$@\"; exit $?"]).arg(&hosts);
     command.arg(std::env::current_exe().expect("Linux knows the path of this program")).args([test, "--exact", "--nocapture"]);
     let status = command.env(INSIDE, "1").status().expect("this test needs the programs `unshare` and `ip`");
@@ -42,7 +43,7 @@ pub fn inside(test: &str, names: &[String]) -> bool {
 pub struct Pebble {
     children: [Child; 2],
     folder: tempfile::TempDir,
-    /// The certificate that vouches for its server, as PEM.
+    /// The certificate that a client must trust to connect to pebble over TLS, as PEM.
     pub root: String,
 }
 
@@ -86,7 +87,7 @@ impl Pebble {
         format!("https://{DIRECTORY}/dir")
     }
 
-    /// The certificate to which all issued ones lead, as PEM. `None`: pebble does not answer yet.
+    /// Returns the root certificate of all certificates that pebble issues, as PEM. `None`: pebble does not answer yet.
     pub fn issuer(&self) -> Option<String> {
         let root = Certificate::from_pem(self.root.as_bytes()).expect("the certificate is valid");
         let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[root])).build();

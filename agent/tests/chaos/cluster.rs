@@ -24,7 +24,7 @@ const FILLER: &str = "filler";
 /// Number of copies of the service `some`. The other service runs on every node.
 const SOME: usize = 3;
 
-/// Declares two services that only sleep. The time they sleep contains our process id, so that the test can find their processes.
+/// Declares two services that only sleep. The argument of `sleep` contains our process id, so that the test can find their processes.
 fn cluster_js(managers: usize) -> String {
     let marker = marker();
     format!(
@@ -132,7 +132,7 @@ impl Cluster {
         format!("n{}", node + 1)
     }
 
-    /// The node's control socket. This socket works during a network partition too, because it does not use the network.
+    /// The path of the node's control socket. This socket works during a network partition too, because it does not use the network.
     pub fn door(&self, node: usize) -> PathBuf {
         self.nodes[node].data().join("control.sock")
     }
@@ -246,7 +246,7 @@ impl Cluster {
     fn is_well(&self, node: usize) -> Result<(), String> {
         let status = match wire::status(&self.door(node), PATIENCE) {
             Ok(status) => status,
-            // This refusal shows that the worker runs and knows the leader. The managers report whether it is ready.
+            // This refusal shows that the worker runs and knows the leader. Whether the worker is ready is checked in the managers' status.
             Err(refused) if self.managers < NODES && refused.message().contains("this node is a worker; ask the leader") => return Ok(()),
             Err(refused) => return Err(refused.to_string()),
         };

@@ -1,4 +1,5 @@
-//! Draws faults from a seed. A plan names its targets by role (leader or follower), because every run elects its own leaders.
+//! Chooses random faults from a seed. A `Plan` holds the faults of one round. It names their targets by role (leader or follower), because
+//! different runs elect different leaders.
 
 use crate::{
     NODES,
@@ -8,8 +9,8 @@ use crate::{
 };
 use std::{fmt, time::Duration};
 
-/// If a node is silent for less than this time, its tasks stay on this node. The cluster counts a node as lost after 5 s and moves its
-/// tasks 5 s later. One second is left as a margin.
+/// If a node is silent for less than this time, the cluster does not move its tasks. The cluster counts a node as lost after 5 s and moves
+/// its tasks 5 s later. One second is left as a margin.
 const TASKS_STAY: Duration = Duration::from_secs(9);
 
 /// The target of a fault.
@@ -130,13 +131,13 @@ impl Plan {
         let other = Whom::Follower(if second >= first { second + 1 } else { second });
         let (twice, next, delay_ms) = (rng.below(4) == 0, rng.below(5) as usize, 20 + rng.below(480));
         let mut strikes = vec![Strike { kind, whom, other, delay_ms }];
-        // Sometimes add a second fault. Three nodes stay unaffected.
+        // Sometimes add a second fault, but only if the first one affects a single node. So at least three nodes stay unaffected.
         let next = [Kind::Kill, Kind::Term, Kind::Stop, Kind::Slow, Kind::FillDisk][next];
         if twice && kind.strikes_one() && next != kind && kinds.contains(&next) {
             strikes.push(Strike { kind: next, whom: other, other: whom, delay_ms });
         }
-        // Durations lie below and above the 5 s after which a silent node is lost, and sometimes above the 10 s after which its
-        // tasks move.
+        // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations below and above 5 s, and sometimes above
+        // 10 s.
         let long = match rng.below(24) {
             // A lost voter keeps its seat for half a minute. Then a worker takes the seat, if there is one.
             0 if managers < NODES => 32_000,
@@ -156,7 +157,7 @@ impl Plan {
         self.kinds().all(|kind| kind != Kind::KillAll) && (managers == NODES || one)
     }
 
-    /// Whether all tasks must still be in place after faults of this length: no node was silent long enough to lose its tasks.
+    /// Whether faults of this duration are too short for the cluster to move any task.
     pub fn leaves_tasks(lasted: Duration) -> bool {
         lasted < TASKS_STAY
     }

@@ -14,7 +14,7 @@ use std::{
 };
 
 const INSIDE: &str = "DISCO_CHAOS_INSIDE";
-/// The nodes from this number on are behind a relay: other nodes connect to the relay, which can delay the data.
+/// Nodes with this index or a higher one are behind a relay: other nodes connect to the relay, which can delay the data.
 const RELAYED_FROM: usize = NODES - 2;
 /// Mount options for a node's small disk. The disk has just enough space for two copies of the store, which compaction needs.
 const SMALL_DISK: &str = "size=16m,mode=700";
@@ -78,7 +78,7 @@ pub type Cuts = BTreeSet<(usize, usize)>;
 
 pub struct Ground {
     namespaces: bool,
-    /// The first three numbers of every address.
+    /// The first three octets of every node's IP address.
     net: String,
     relays: Vec<Relay>,
 }
@@ -166,7 +166,8 @@ fn node_ip(address: &str) -> String {
     address.split(':').next().expect("split() returns at least one item").to_owned()
 }
 
-/// A loopback network for this process. The local provider's instances use 127.64 and above, other tests 127.2 to 127.63.
+/// A loopback network for this process. It begins with 127.1, because other tests use 127.2 to 127.63, and the local provider's instances
+/// use 127.64 and above.
 fn loopback_net() -> String {
     let pid = std::process::id();
     format!("127.1.{}", pid % 256)
@@ -174,7 +175,7 @@ fn loopback_net() -> String {
 
 fn build(net: &str) {
     let mut lines = vec![
-        // `ip netns` keeps its list below /run. A separate mount of /run keeps the test's list apart from the machine's list.
+        // `ip netns` stores its list of namespaces below /run. Mount a private /run, so that the test does not change the machine's list.
         "mount -t tmpfs -o mode=755 none /run".to_owned(),
         "ip link set lo up".to_owned(),
         "ip link add hub type bridge".to_owned(),

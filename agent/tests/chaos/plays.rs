@@ -1,4 +1,5 @@
-//! Plays: each injects one fault and checks exactly how the cluster reacts while the fault lasts.
+//! A play is a fixed scenario of the chaos test. Each play injects one fault and checks exactly how the cluster reacts while the fault
+//! lasts.
 
 use crate::{
     NODES,
@@ -11,8 +12,8 @@ use crate::{
 };
 use std::time::{Duration, Instant};
 
-/// Longest time without an acknowledged write while a majority exists. This limit and the next one are ten times the duration on an idle
-/// machine.
+/// The longest allowed time without an acknowledged write while a majority exists. This limit and `LOST_WITHIN` are ten times the duration
+/// on an idle machine.
 const PAUSE_MAX: Duration = Duration::from_secs(40);
 /// Time limit until the cluster reports a silent node as lost.
 const LOST_WITHIN: Duration = Duration::from_secs(70);
@@ -27,7 +28,8 @@ struct Stage<'a> {
     leader: usize,
 }
 
-/// The play's name, whether it needs namespaces, and its function. The function returns an error if something else changed too.
+/// The play's name, whether it needs namespaces, and its function. The function returns an error if it sees an unexpected change, such as a
+/// new leader. The play is then tried again.
 type Play = (&'static str, bool, fn(&mut Stage) -> Result<(), String>);
 
 const PLAYS: &[Play] = &[
@@ -44,7 +46,8 @@ const PLAYS: &[Play] = &[
 
 /// Runs all plays, or only those whose name contains `words`.
 ///
-/// # Errors The first play that fails. Some checks panic instead.
+/// # Errors
+/// Describes the first play that fails. Some checks panic instead of returning an error.
 pub fn run(cluster: &mut Cluster, writers: &Writers, words: Option<&str>) -> Result<(), String> {
     for (sentence, needs_namespaces, play) in PLAYS {
         if words.is_some_and(|words| !sentence.contains(words)) || (*needs_namespaces && !cluster.ground.has_namespaces()) {
@@ -84,7 +87,7 @@ impl Stage<'_> {
         (0..NODES).filter(|other| *other != node).collect()
     }
 
-    /// Waits until a majority has another leader and clients can write again. Returns the new leader.
+    /// Waits until a majority has elected a new leader and clients can write again. Returns the new leader.
     fn until_succeeded(&self) -> usize {
         let began = Instant::now();
         let others = self.others(self.leader);

@@ -1,5 +1,5 @@
-//! Plays one round: injects faults while clients write, repairs them, and checks the cluster. This file also adds up the results of all
-//! rounds.
+//! Runs one round of the chaos test: injects faults while clients write, repairs them, and checks the cluster. This file also adds up the
+//! results of all rounds.
 
 use crate::{
     cluster::Cluster,
@@ -32,7 +32,7 @@ pub fn play(plan: &Plan, cluster: &mut Cluster, writers: &Writers) -> Result<(St
     let healed = struck.elapsed();
     let seen = look(cluster, writers)?;
     let after = cluster.copies();
-    // Use the measured duration, not the planned one, because on a busy machine the repair comes late.
+    // Use the measured duration, not the planned one, because on a busy machine the test repairs the faults later than planned.
     if Plan::leaves_tasks(healed + seen.healthy_after) && after != before {
         return Err(format!("tasks did not stay as they were: processes {before:?} became {after:?}"));
     }
@@ -57,7 +57,7 @@ pub fn look(cluster: &mut Cluster, writers: &Writers) -> Result<Seen, String> {
     let told = writers.rest()?;
     cluster.agree()?;
     cluster.until_each_task_runs_once()?;
-    // One node is enough, because `agree` has shown that all have the same state.
+    // Reading from one node is enough, because `agree` has shown that all have the same state.
     writers.compare(cluster.leader())?;
     Ok(Seen { told, healthy_after })
 }

@@ -1,7 +1,7 @@
 //! Clients that write continuously, one for each node, and a ledger of all acknowledged writes.
 //!
-//! A writer repeats a write under the same request id until it is acknowledged. So when the writers pause, the result of every write is
-//! known: the store must hold exactly the keys in the ledger.
+//! A writer repeats a write under the same request id until it is acknowledged. So when the writers have paused, no write has an unknown
+//! outcome, and the key-value store must hold exactly the keys in the ledger.
 
 use crate::{
     NODES,

@@ -1,4 +1,4 @@
-//! Correct scripts on real nodes: declared services run, registered functions are called, and a new leader takes over.
+//! Tests correct cluster.js scripts on real nodes: declared services run, registered functions are called, and a new leader takes over.
 
 use crate::{
     common::{BOUND, Daemon, until},

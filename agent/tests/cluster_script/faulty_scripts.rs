@@ -1,4 +1,4 @@
-//! Faulty and harmful scripts: the user sees the error, the cluster does not change, and the node keeps answering.
+//! Tests faulty and harmful cluster.js scripts: the user sees the error, the cluster does not change, and the node keeps answering.
 
 use crate::{
     common::{BOUND, Daemon, until},
@@ -7,7 +7,7 @@ use crate::{
 use proto::v1;
 use std::time::{Duration, Instant};
 
-/// Long enough for the executor's own limit (10 s of work without a pause), also on a slow machine.
+/// The node stops a script after 10 s of CPU time without a pause. This timeout is long enough for that to happen even on a slow machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn until_error(node: &Daemon, words: &str) -> v1::Status {
@@ -108,7 +108,8 @@ fn too_much_output_and_too_many_writes_are_limited() {
     load(&node, &source);
     node.until_it_says("256 others still wait for their result");
     node.until_it_says("log lines were dropped: too many at once");
-    // The executor forwards at most 200 lines a second. The node logs 20 of them a second, and after a pause a larger burst.
+    // The executor (the process that runs the script) forwards at most 200 lines a second. The node logs 20 of these lines a second,
+    // although it allows a larger burst after a quiet period.
     let shown = || node.log().matches("spam").count();
     let (lines, began) = (shown(), Instant::now());
     until("the script still runs", PATIENCE, || (shown() >= lines + 80).then_some(()));
@@ -119,7 +120,8 @@ fn too_much_output_and_too_many_writes_are_limited() {
 #[test]
 fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
     let node = leader();
-    // The script has no function to kill its own process. But it can run a program, whose parent process is the executor.
+    // The script has no function to kill its own process. But it can run a program that kills its parent process, which is the executor
+    // that runs the script.
     let source = script("every('100ms', async () => { await run('sh', ['-c', 'kill -ABRT $PPID']); await delay(10000); });");
     load(&node, &source);
     until_error(&node, "the script executor ended unexpectedly");

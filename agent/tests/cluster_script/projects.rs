@@ -45,7 +45,7 @@ fn a_script_that_loops_delays_no_other_project() {
     push(&node, "well", &of_project("well", &format!("export function configure(cluster) {{ {ticks} }}")));
     push(&node, "loops", &of_project("loops", "every('100ms', () => { for (;;); });"));
     let count = || value(&node, "well", "ticks").and_then(|ticks| ticks.parse::<u32>().ok()).unwrap_or_default();
-    // The node stops the executor after 10 s of CPU time, not after 10 s of real time.
+    // The node stops the executor (the process that runs the script) after 10 s of CPU time, not after 10 s of real time.
     let ran = |pid: &u32| syscall::processor_time(*pid).unwrap_or_default();
     let looping = until("an executor loops", BOUND, || executors(&node).into_iter().find(|pid| ran(pid) > Duration::from_secs(1)));
     let before = count();

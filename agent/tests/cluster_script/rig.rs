@@ -62,7 +62,7 @@ pub fn plan(node: &Daemon, cluster_js: &str) -> v1::PlanReply {
     })
 }
 
-/// Process ids of the node's script executors.
+/// Returns the pids of the node's executors, which are the child processes that run scripts.
 pub fn executors(node: &Daemon) -> Vec<u32> {
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", node.pid())).unwrap_or_default();
     let pids = children.split_whitespace().filter_map(|pid| pid.parse().ok());

@@ -1,5 +1,5 @@
-//! Tests secrets on two real nodes: a task gets its secret, no file has the secret in plain text, and the task starts with it even when no
-//! manager is left.
+//! Tests secrets on two real nodes: a task gets its secret, no file has the secret in plain text, and the task still gets the secret when
+//! it restarts while no manager is running.
 
 use crate::{
     common::{BOUND, Daemon, until},
@@ -61,7 +61,7 @@ fn a_task_has_its_secret_also_when_its_node_starts_alone() {
     manager.until("the update is done", |status| status.services.iter().all(|service| service.roll == "done" && service.tasks.len() == 1));
     assert_eq!([leaks(manager.folder()), leaks(worker.folder())].concat(), Vec::<String>::new(), "a file has the secret in plain text");
 
-    // The power fails: everything ends at once, and only the worker comes back.
+    // Simulate a power cut: all processes end at once, and only the worker restarts.
     manager.kill();
     worker.kill();
     end_recorded(&worker.data().join("tasks"), Duration::ZERO).expect("this test may end its tasks");

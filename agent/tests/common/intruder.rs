@@ -43,8 +43,8 @@ impl Intruder {
         Intruder::showing(certificate, key)
     }
 
-    /// A client that shows an administrator's certificate that this authority signed at `issued_ms`. No cluster has this administrator on
-    /// its list.
+    /// A client that shows an administrator's certificate that this authority signed at `issued_ms`. The administrator is not in any
+    /// cluster's list of administrators.
     pub fn admin(authority: &Authority, issued_ms: u64) -> Intruder {
         let key = pki::new_key();
         let certificate = authority.sign_admin(&pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");

@@ -32,7 +32,7 @@ use tonic::Status;
 /// Time limit for one step of a healthy cluster, on a machine that is ten times slower than a quiet one.
 pub const BOUND: Duration = Duration::from_secs(200);
 
-/// A loopback address that no other test uses. Each test process has its own network, and each call returns another host in it.
+/// A loopback address that no other test uses. Each test process has its own /24 subnet, and each call returns another host in that subnet.
 pub fn address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let pid = std::process::id();
@@ -62,7 +62,7 @@ pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option<T>
     }
 }
 
-/// Runs a future together with the connections it opens.
+/// Runs a future to completion, on an executor that also drives the connections that the future opens.
 pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
     let executor = Arc::new(smol::Executor::new());
     smol::block_on(executor.run(async {
@@ -123,8 +123,8 @@ impl Daemon {
         Daemon::placed(&address, &address, None, config)
     }
 
-    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at `advertised`. `namespace` is a network
-    /// namespace's file.
+    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at `advertised`. `namespace` is the path of
+    /// the network namespace in which the daemon runs.
     pub fn placed(address: &str, advertised: &str, namespace: Option<PathBuf>, config: &str) -> Daemon {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let config = format!("listen = \"{address}\"\nadvertise = \"{advertised}\"\ndata_dir = \"data\"\n{config}");
@@ -156,7 +156,7 @@ impl Daemon {
         self.child = Some(child);
     }
 
-    /// Takes over a process that detached itself.
+    /// Records the pid of a daemon that has detached itself, so that the test can end it later.
     pub fn adopt(&mut self, pid: u32) {
         self.adopted = Some(ProcessRecord::of(pid).expect("/proc exists").expect("the process runs"));
     }
@@ -331,8 +331,8 @@ impl Daemon {
         }
     }
 
-    /// A text with everything that an attack could change: nodes, instances, members, tokens and keys. Leaves out values that change
-    /// without an attack.
+    /// Returns a text dump of everything that an attack could change: nodes, instances, members, tokens and keys. Tests compare the dumps
+    /// from before and after an attack. The dump leaves out values that also change without an attack.
     pub fn picture(&self) -> String {
         use v1::{read_reply::Result as Reply, read_request::Query};
         let status = self.status().expect("the node knows the leader");

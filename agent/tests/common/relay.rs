@@ -1,7 +1,8 @@
 //! A TCP relay that can delay data and connect from a chosen source address.
 //!
-//! The kernels that the tests run on have no netem. A relay delays both directions of the connections that others make to a node.
-//! Connections that the node makes itself are not delayed. So Raft messages are slow in one direction only, which is the harder case.
+//! The tests need this relay because their kernels lack netem, Linux's network delay emulator. A relay delays both directions of the
+//! connections that others make to a node. Connections that the node makes itself are not delayed. So Raft messages are slow in one
+//! direction only, which is harder for the cluster than equal delays in both directions.
 
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
 use std::{
@@ -19,10 +20,11 @@ use futures_lite::{AsyncReadExt, AsyncWriteExt, future};
 use smol::net::{TcpListener, TcpStream};
 
 const CHUNK_BYTES: usize = 16 * 1024;
-/// Delayed chunks per direction of a connection. At this number, the relay stops reading from the sender.
+/// How many delayed chunks the relay buffers for each direction of a connection. When the buffer is full, the relay stops reading from the
+/// sender.
 const CHUNKS_MAX: usize = 64;
 
-/// Listens for as long as the test runs.
+/// A relay. It keeps listening for as long as the test runs.
 pub struct Relay {
     /// The address on which the relay listens.
     pub address: String,
@@ -30,12 +32,12 @@ pub struct Relay {
 }
 
 impl Relay {
-    /// Connections to `from` reach `to`.
+    /// Starts a relay that listens on `from` and forwards connections to `to`.
     pub fn start(from: &str, to: &str) -> Relay {
         Relay::start_with(from, to, None)
     }
 
-    /// Connections to the relay's address reach `to`, which sees `source`, a loopback address, as their origin.
+    /// Starts a relay that forwards connections to `to`. The server at `to` sees them as coming from the loopback address `source`.
     pub fn coming_from(source: IpAddr, to: &str) -> Relay {
         Relay::start_with(&format!("{source}:0"), to, Some(source))
     }
@@ -64,8 +66,8 @@ impl Relay {
     }
 }
 
-/// Connects from the address `source`, which std cannot choose. This call blocks the thread, but on the loopback interface only for
-/// microseconds.
+/// Connects to `to` from the source address `source`. std has no function that sets the source address. This call blocks the thread, but on
+/// the loopback interface only for microseconds.
 ///
 /// # Errors
 /// Nothing listens at `to`.

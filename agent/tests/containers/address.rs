@@ -1,11 +1,12 @@
-//! Tests that a node finds and follows the address of its machine. This needs networks whose addresses the test can choose.
+//! Tests that a node detects its machine's IP address, and notices when the address changes. This needs networks whose addresses the test
+//! can choose.
 
 use crate::{common::Daemon, rig::Network};
 use std::fs;
 
 const FIRST: &str = "originate = true\ncluster_name = \"test\"\nname = \"n1\"\n";
 
-/// A daemon in this network whose configuration has no `advertise`. Without `listen`, it uses the default.
+/// Prepares a daemon in this network, without the setting `advertise`. If `listen` is `None`, the daemon listens on the default address.
 fn unplaced(network: &Network, listen: Option<&str>, config: &str) -> Daemon {
     let space = format!("/proc/{}/ns/net", network.id()).into();
     let node = Daemon::placed(listen.unwrap_or_default(), "", Some(space), config);

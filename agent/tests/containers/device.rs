@@ -1,4 +1,4 @@
-//! Tests a node that gives a device for its volumes.
+//! Tests a node that stores its volumes on a separate block device (`volumes_device`).
 
 use crate::{
     rig::{Ground, busybox},
@@ -13,7 +13,7 @@ use std::{
     process::Command,
 };
 
-/// A blank disk, and its path. It exists as long as the file is open.
+/// Creates a blank loop device. Returns the open device and its path. The device exists as long as it is open.
 fn disk() -> (File, String) {
     let content = tempfile::tempfile().expect("a temporary file");
     content.set_len(128 << 20).expect("the disk works");
@@ -23,11 +23,11 @@ fn disk() -> (File, String) {
         let device = File::options().read(true).write(true).open(&path).ok()?;
         syscall::bind_loop_device(&device, &content, 4096).ok().map(|()| (device, path))
     };
-    // Other tests may take a device first.
+    // Retry, because another test may take the free device first.
     (0..100).find_map(bind).expect("a loop device is free")
 }
 
-/// Unmounts a folder, also if the test fails.
+/// Unmounts a folder when dropped, even if the test fails.
 struct Unmount(PathBuf);
 
 impl Drop for Unmount {
@@ -43,7 +43,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     let (image, folder) = (busybox(&ground), ground.tasks().join("volumes"));
     let _unmount = Unmount(folder.clone());
     let (volume, note, mut number) = (ground.volumes().join("_/db.7"), folder.with_extension("device"), 0);
-    // A runner without tasks and without a daemon would end.
+    // Keep all connections open, because the runner exits if it has no tasks and no daemon is connected.
     let mut daemons = Vec::new();
     let mut run = |device: Option<&str>, mib| {
         ground.volumes_device = device.map(str::to_owned);
@@ -57,7 +57,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     let refused =
         |result: Result<String, String>, words: &str| assert!(result.as_ref().is_err_and(|why| why.contains(words)), "{result:?}");
 
-    // The device would hide the volumes that the node has.
+    // The device is refused while the node has volumes on its own disk, because mounting the device would hide them.
     assert_eq!(run(None, None).as_deref(), Ok("1"));
     refused(run(Some(&own), None), "has volumes on its own disk");
     fs::remove_dir_all(&volume).expect("the disk works");
@@ -73,7 +73,8 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
 
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
     assert_eq!(fs::metadata(&volume).map(|about| about.dev()).ok(), blank.metadata().map(|about| about.rdev()).ok());
-    // As after a restart of the machine. Then the setting may be missing, and the device's name may belong to another disk.
+    // Simulate a reboot by unmounting the device. After a reboot, the setting may be missing, or the device's name may refer to another
+    // disk.
     unmount(&folder, UnmountFlags::DETACH).expect("it is mounted");
     refused(run(None, None), "set `volumes_device` again");
     refused(run(Some("/dev/none"), None), "No such file");
@@ -83,7 +84,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
 
     release(&folder).expect("the tasks have ended");
     assert!(!fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted").contains(&*folder.to_string_lossy()));
-    // A new node takes the device again.
+    // A new node, which has no record of the device, can use the device again.
     fs::remove_file(&note).expect("the disk works");
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
 }

@@ -1,4 +1,4 @@
-//! Tests volumes, folders of the node, and files that vanish with the container.
+//! Tests what a container can mount: volumes, folders of the node, and temporary files that are deleted with the container.
 
 use crate::rig::{Ground, HOST, busybox, layer, order, shell};
 use agent::model::{
@@ -26,14 +26,15 @@ fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
     order(number, &["sh", "-c", script], |_: &mut ServiceSpec, container: &mut ContainerSpec| container.mounts = mounts)
 }
 
-/// Mounts files from beside cluster.js, which are in `layer`. `volume`: the volume that they fill, if any.
+/// Returns a mount of files from the folder of cluster.js. These files are packed in `layer`. If `volume` is set, they become the initial
+/// content of that volume.
 fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mount {
     let packed = Some(Packed { image: layer, layer });
     let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned) };
     Mount { source: MountSource::Local(files), path: path.into(), read_only }
 }
 
-/// Many images for databases have such an entrypoint: it begins as root, gives the data to another user, and continues as that user.
+/// A typical entrypoint of a database image: it begins as root, makes another user the owner of the data, and continues as that user.
 const DATABASE: &str = "test -s /data/version || { echo 1 >/data/version; echo created; }; chown -R app /data && chmod 700 /data && \
                         exec su app -c 'echo $(id -un) $(cat /data/version) $(ls /data | wc -l); echo row >>/data/rows; wc -l </data/rows'";
 
@@ -52,7 +53,7 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
     let look = with_mounts(1, "stat -c '%u:%g %a' /data; cat /data/link; ls /empty/place | wc -l", mounts());
     assert_eq!(rig.script(&look, &image), ["1000:1001 755", "from the image", "0"]);
     assert_eq!(rig.script(&with_mounts(2, DATABASE, mounts()), &image), ["created", "app 1 3", "1"]);
-    // Another task, as after an update. Its image has no such folder, which does not matter: the volume has its content already.
+    // Start another task, as an update would. Its image has no folder /data. That does not matter, because the volume is already filled.
     image.layers.pop();
     assert_eq!(rig.script(&with_mounts(3, DATABASE, mounts()), &image), ["app 1 4", "2"]);
     let read = with_mounts(
@@ -149,7 +150,7 @@ fn the_runner_repeats_an_interrupted_copy_into_a_volume() {
         fs::create_dir(root.join("data")).expect("the disk works");
         (0..3000).for_each(|file| fs::write(root.join(format!("data/{file}")), "x").expect("the disk works"));
     }));
-    // The files that an interrupted copy leaves.
+    // Create the files that an interrupted copy would leave behind.
     let cut = ground.volumes().join("_/.db.new");
     fs::create_dir_all(cut.join("inner")).expect("the disk works");
     fs::write(cut.join("part"), "old").expect("the disk works");
@@ -188,7 +189,7 @@ fn folders_of_the_node_are_attached_without_those_of_disco() {
     fs::create_dir_all(ground.path().join("data/keys")).expect("the disk works");
     fs::write(ground.path().join("data/keys/ca.key"), "secret").expect("the disk works");
     fs::write(ground.path().join("settings"), "mode=1\n").expect("the disk works");
-    // The folder with everything, one file, and a folder that does not exist yet.
+    // Mount three things: the test's top folder, which contains Disco's own folders, a single file, and a folder that does not exist yet.
     let new = ground.path().join("photos/2026");
     let mounts = vec![
         folder(ground.path(), "/all", true),

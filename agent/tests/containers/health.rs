@@ -1,4 +1,4 @@
-//! Tests that containers are checked from inside: with their own files, variables and network.
+//! Tests that health checks run inside the container, with the container's files, environment variables and network.
 
 use crate::rig::{Ground, Rig, busybox, order, shell};
 use agent::model::{
@@ -11,7 +11,7 @@ fn often(check: Check) -> Option<Health> {
     Some(Health { check: Some(check), every_ms: Some(200), ..Health::default() })
 }
 
-/// The result of the next check that is reported: why it has failed, or `None`.
+/// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
 fn result(rig: &mut Rig) -> Option<String> {
     loop {
         match rig.event().1 {

@@ -1,4 +1,4 @@
-//! Tests what a program finds in its container.
+//! Tests the environment that a program has inside its container.
 
 use crate::rig::{Ground, busybox, layer, lives, order, shell};
 use agent::{drivers::runner::wire::TerminalSize, model::task::Exit};
@@ -70,7 +70,7 @@ fn layers_users_and_the_working_folder_are_those_of_the_image() {
         let gone = std::process::Command::new("mknod").arg(root.join("etc/group")).args(["c", "0", "0"]).status();
         assert!(gone.expect("mknod runs").success());
     }));
-    // Many layers: their names do not fit into the options of a mount.
+    // Add so many layers that their full paths would not fit into the option string of one mount.
     image.layers.extend(
         (3..=120).map(|number| layer(&ground, number, |root| fs::write(root.join(format!("l{number}")), "").expect("the disk works"))),
     );
@@ -135,7 +135,7 @@ fn a_privileged_container_has_all_rights_and_an_ordinary_one_only_its_device() {
     let script = "grep -c Seccomp:.*0 /proc/self/status; mount -t tmpfs none /tmp && echo mounted; test -e /dev/kmsg && echo kmsg; hostname new && hostname";
     let output = rig.script(&order(1, &["sh", "-c", script], |_, container| container.privileged = true), &image);
     assert_lines(&output, &["1", "mounted", "kmsg", "new"]);
-    // Every machine has this device. A container has the file only if its service asks for the device.
+    // Every machine has /dev/kmsg. But an ordinary container has this device file only if its service asks for the device.
     let script = "test -c /dev/kmsg && echo there; id -u; ls /proc 2>/dev/null | grep -c '^[0-9]'";
     let one = order(2, &["sh", "-c", script], |_, container| container.devices = vec!["/dev/kmsg".into()]);
     assert_lines(&rig.script(&one, &image), &["there"]);
@@ -160,7 +160,7 @@ fn the_init_process_reaps_orphans_forwards_signals_and_returns_the_programs_exit
     assert_eq!(rig.output(1), ["2"]);
     rig.start(&with_init(2, "kill -11 $$"), &image);
     assert_eq!(rig.ended(), Exit::Code(128 + 11));
-    // The inner shell ends at once, so its child loses its parent. Only the first process can reap it.
+    // The inner shell ends at once, so its child loses its parent. Only the container's init process can then reap the child.
     let script = "trap 'echo bye; exit 3' TERM; (sleep 0.1 & echo $! >/orphan); \
                   while test -e /proc/$(cat /orphan); do sleep 0.05; done; echo reaped; while :; do sleep 0.05; done";
     let (pid, _) = rig.start(&with_init(3, script), &image);
@@ -219,7 +219,7 @@ fn a_further_program_runs_with_the_same_user_environment_and_rights() {
     ground.assert_clean();
 }
 
-/// Other programs on the node use these device files, too.
+/// This protection matters because other programs on the node use the same device files.
 #[test]
 fn a_container_cannot_delete_the_nodes_device_files() {
     let ground = Ground::new();
@@ -232,7 +232,7 @@ fn a_container_cannot_delete_the_nodes_device_files() {
     let mut rig = ground.connect();
     let output = rig.script(&shell(1, "chmod 600 /dev/full 2>&1; rm -f /dev/null 2>/dev/null; echo x >/dev/null && echo writes"), &image);
     let after = about();
-    // If the test fails, other programs still need the device.
+    // Restore the permissions in case the container was able to change them, because other programs need the device.
     fs::set_permissions("/dev/full", fs::Permissions::from_mode(0o666)).expect("the file exists");
     assert_eq!(after, before);
     assert!(output[0].contains("Read-only file system") && output[1..] == ["writes"], "{output:?}");

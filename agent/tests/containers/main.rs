@@ -1,5 +1,5 @@
-//! Tests containers, and a node whose address changes, with real processes. The tests need root, and fail on a machine that cannot run
-//! containers.
+//! Tests containers with real processes. Also tests a node whose IP address changes. The tests need root, and fail on a machine that cannot
+//! run containers.
 
 mod address;
 #[path = "../common/mod.rs"]

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// The address of another machine, which has a cable to the node.
+/// The address of a simulated second machine, which is directly connected to the node.
 const OTHER: &str = "198.51.100.2";
 const NODE: &str = "198.51.100.1";
 
@@ -52,13 +52,13 @@ fn visit(address: &str, port: u16) -> String {
     format!("(printf 'GET /cgi-bin/who HTTP/1.0\\r\\n\\r\\n' | nc -w 2 {address} {port} || echo none) 2>/dev/null | tail -n 1; echo; ")
 }
 
-/// Answers visitors of this address for as long as the test runs.
+/// Starts a server on port 80 of this address. It answers with the client's address, and runs until the test ends.
 fn serve(network: &Network, address: &'static str) {
     let listener = network.inside(|| TcpListener::bind(at(address, 80)).expect("the port is free"));
     std::thread::spawn(move || {
         for mut stream in listener.incoming().flatten() {
             let visitor = stream.peer_addr().expect("the socket is connected").ip();
-            // A connection that is closed with an unread request loses the answer.
+            // Read the request first. Closing a socket with unread data resets the connection, and the client could lose the answer.
             let _ = stream.read(&mut [0; 512]);
             let _ = stream.write_all(format!("{address} was reached by {visitor}\n").as_bytes());
         }
@@ -80,7 +80,8 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     seen(&other, NODE, ports[&80], OTHER, 1);
     seen(&other, NODE, 8080, OTHER, 2);
     seen(&ground.network, NODE, ports[&80], NODE, 1);
-    // A public port is open at all addresses. The container could not answer a loopback address, so it sees another one.
+    // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so the client's address is
+    // translated to 169.254.77.1.
     seen(&ground.network, "127.0.0.1", 8080, "169.254.77.1", 2);
     assert_eq!(ground.network.page(at("127.0.0.1", ports[&80])), None, "another port is open at one address only");
     let refused = rig.try_start(&server(3, vec![port(80, Some(8080), false)]), &image);
@@ -93,7 +94,7 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     let inside = inside.trim();
     other.text(&format!("ip route add {inside} via {NODE}"));
     assert_eq!(other.page(at(inside, 80)), None);
-    // Another container reaches the port only at the node's address. There, a container also reaches its own port.
+    // Another container reaches the port only at the node's address. A container can also reach its own port at the node's address.
     let from = |task, address, port| ground.exec(task, &["sh", "-c", &visit(address, port)], None).expect("the process runs").0;
     assert!(!from(2, inside, 80).contains("visitor"));
     assert!(from(1, NODE, ports[&80]).contains("at web-1") && from(2, NODE, ports[&80]).contains("at web-1"));
@@ -130,7 +131,8 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
     assert_eq!(output.iter().filter(|line| line.contains("reached")).count(), 1, "{output:#?}");
 }
 
-/// Busybox has no server for datagrams, but every Debian has Perl.
+/// A UDP server that answers with its host name. It is written in Perl, because Busybox has no such server and every Debian system has
+/// Perl.
 const ECHO: &str = "use Socket; socket(S, PF_INET, SOCK_DGRAM, 0); bind(S, sockaddr_in(53, INADDR_ANY)); \
                     while (my $from = recv(S, my $text, 99, 0)) { send(S, \"$ENV{HOSTNAME}\\n\", 0, $from) }";
 
@@ -172,7 +174,7 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     let second = ground.beside();
     busybox(&second);
     let (mut one, mut two) = (ground.connect(), second.connect_as("127.0.5.2"));
-    // Each has its own loopback address, so both can have the same public port.
+    // Each of the two nodes has its own loopback address, so both can use the same public port.
     for rig in [&mut one, &mut two] {
         rig.start(&server(1, vec![port(80, Some(8000), false)]), &image);
     }
@@ -181,13 +183,14 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     assert_eq!(one.script(&shell(2, &out), &image), ["ping"], "the firewall must let the ping through");
     one.stop(1, 9, 0);
     assert!(answer(&ground.network, "127.0.5.2", 8000).ends_with("at web-1"), "the task of the second runner must still answer");
-    // A person opens the firewall meanwhile.
+    // An administrator changes the firewall's policy while a task runs. The runner's clean-up must keep that change.
     ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
     two.stop(1, 9, 0);
     ground.assert_clean();
     let rules = ground.network.text("nft list table ip filter");
     assert!(!rules.contains("disco") && rules.contains("policy accept"), "{rules}");
-    // The runner does not change a firewall that it does not know. The task's log says what to do.
+    // The runner does not change a firewall table that it does not recognize. Instead, it writes instructions for the user to the task's
+    // log.
     ground.network.text("nft 'table inet mine { chain routed { type filter hook forward priority 0; policy drop; }; }'");
     let output = one.script(&shell(3, "true"), &image);
     assert!(output.first().is_some_and(|line| line.contains("`routed`") && line.contains("disco*")), "{output:?}");

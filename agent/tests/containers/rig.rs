@@ -48,10 +48,10 @@ pub const HOST: &str = "127.0.5.1";
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// A request without an answer after this time counts as refused.
+/// If a request gets no answer within this time, the tests treat it as refused.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
-/// A network namespace. It exists as long as this value.
+/// A network namespace. It exists until this value is dropped.
 pub struct Network {
     process: Child,
 }
@@ -72,7 +72,7 @@ impl Network {
         self.process.id()
     }
 
-    /// Runs a function in this network. The sockets that it makes stay there.
+    /// Runs a function in this network namespace. Sockets that the function creates stay in the namespace after it returns.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let namespace = File::open(format!("/proc/{}/ns/net", self.process.id())).expect("the process still runs");
         let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("this process is root");
@@ -123,7 +123,7 @@ impl Drop for Network {
     }
 }
 
-/// An ordinary user of this machine. It exists as long as this value.
+/// A temporary user account without privileges. The account is deleted when this value is dropped.
 pub struct Person(pub String);
 
 impl Person {
@@ -172,7 +172,7 @@ impl Ground {
     /// A node that belongs to an ordinary user.
     pub fn of_person() -> Ground {
         let ground = Ground::on(Arc::new(Network::new()), Some(Person::new()));
-        // The user may not be allowed to enter the folder in which the program was built.
+        // Copy the program, because the user may lack access to the folder in which it was built.
         fs::copy(env!("CARGO_BIN_EXE_discod"), ground.path().join("discod")).expect("the disk works");
         ground
     }
@@ -314,12 +314,12 @@ impl Drop for Ground {
     }
 }
 
-/// The connection of a daemon to the runner.
+/// A connection to the runner, on which the test acts as the daemon.
 pub struct Rig {
     stream: UnixStream,
     last: u64,
     logs: PathBuf,
-    /// The tasks that the runner knew at the beginning.
+    /// The tasks that the runner reported when this connection was opened.
     pub found: BTreeMap<u64, TaskEvent>,
 }
 
@@ -333,7 +333,7 @@ impl Rig {
     }
 
     pub fn call(&mut self, call: TaskCall, image: Option<&ImageConfig>) {
-        // Other daemons of the same node must not use the same ids.
+        // Mix the pid and this value's address into the call id, so that different connections to the same runner use different ids.
         self.last += 1;
         let id = self.last | u64::from(std::process::id()) << 32 | (self as *const Rig as u64) << 40;
         self.send(&Request::Call { id, call, image: image.cloned().map(Box::new) });
@@ -380,7 +380,7 @@ impl Rig {
         self.ended()
     }
 
-    /// The lines of a task that has ended.
+    /// Returns the output lines of a task that has ended.
     pub fn output(&self, number: u64) -> Vec<String> {
         let text = fs::read_to_string(self.log(number)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -390,7 +390,7 @@ impl Rig {
         self.logs.join(format!("{number}.web/log"))
     }
 
-    /// Waits for a line of a task.
+    /// Waits until the task has printed a line for which `wanted` is true.
     pub fn line(&self, number: u64, wanted: impl Fn(&str) -> bool) -> String {
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(self.log(number)).ok()?;
@@ -398,7 +398,7 @@ impl Rig {
         })
     }
 
-    /// Runs a shell script in a container to its end. Returns its lines.
+    /// Runs a container until it exits, and asserts that it succeeded. Returns its output lines.
     pub fn script(&mut self, order: &TaskOrder, image: &ImageConfig) -> Vec<String> {
         self.start(order, image);
         let exit = self.ended();

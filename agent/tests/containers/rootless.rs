@@ -13,10 +13,10 @@ use agent::{
 };
 use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
-/// The address of a node, as the provider `local` gives it.
+/// A node address like those that the provider `local` assigns.
 const HOST: &str = "127.80.5.1";
 
-/// Many images for databases have such an entrypoint: it begins as root, gives the data to another user, and continues as that user.
+/// A typical entrypoint of a database image: it begins as root, makes another user the owner of the data, and continues as that user.
 const DATABASE: &str = "chown -R app /data && chmod 700 /data && \
                         exec su app -c 'echo $(id -un) $(cat /proc/self/uid_map | wc -l); echo row >>/data/rows; wc -l </data/rows'";
 
@@ -24,7 +24,7 @@ fn volume(source: MountSource, path: &str) -> Mount {
     Mount { source, path: path.into(), read_only: false }
 }
 
-/// Number of relay processes that still run.
+/// Counts the relay processes that still run. On a node without root, a relay forwards connections from the node's ports to a container.
 fn relays(ground: &Ground) -> usize {
     let uid = fs::metadata(ground.tasks()).expect("the folder exists").uid();
     let is_relay = |pid: &u32| {
@@ -59,7 +59,8 @@ fn images_that_change_their_user_run_twice_and_keep_their_data() {
     let script = "stat -c %U /data/rows; touch /files/new /run/new; (touch /new) 2>/dev/null || echo refused; hostname; \
                   mount -t tmpfs none /run 2>/dev/null || echo mount=refused";
     assert_eq!(rig.script(&database(3, script), &image), ["app", "refused", "web-3", "mount=refused"]);
-    // Files of the container's root belong to the person, and those of its other users to ids from /etc/subuid.
+    // On the node, files of the container's root user belong to the user who runs the node. Files of the container's other users belong to
+    // ids from /etc/subuid.
     let owner = |path: PathBuf| fs::metadata(path).expect("the file exists").uid();
     assert_eq!(owner(files.join("new")), owner(ground.tasks()));
     assert!(owner(ground.volumes().join("shop/db/rows")) > 65_535);

@@ -83,7 +83,8 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
         std::thread::park_timeout(Duration::from_millis(3 * round));
         ground.kill_runner();
         let recorded = || ground.recorded().iter().map(|task| task.pid).collect::<BTreeSet<_>>();
-        // A forked process that waited for its record when the runner was killed ends without running the task's program.
+        // The runner may have been killed after it forked a process, but before it wrote the task's record. Such a process must exit
+        // without running the task's program.
         until("all processes to be recorded", BOUND, || processes_of(&ground).is_subset(&recorded()).then_some(()));
         let now = processes_of(&ground);
         assert!(before.is_subset(&now), "round {round} has ended tasks: {before:?}, {now:?}");

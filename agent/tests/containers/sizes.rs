@@ -11,7 +11,7 @@ use agent::model::{
 use std::{fs, os::unix::fs::chown, path::PathBuf};
 
 const MIB: u64 = 1 << 20;
-/// Prints how many MiB more the volume takes, up to 60.
+/// A script that prints how many more MiB fit into the volume, up to 60.
 const ROOM: &str = "head -c 62914560 /dev/zero >/data/fill 2>/dev/null; echo $(($(stat -c %s /data/fill) >> 20)); rm /data/fill";
 
 /// A task with the volume `db` at /data.
@@ -29,11 +29,11 @@ fn room(rig: &mut Rig, image: &ImageConfig, number: u64, mib: Option<u64>) -> u6
     rig.script(&with_size(number, mib, ROOM), image)[0].parse().expect("the script prints a number")
 }
 
-/// How many loop devices have a file of this node.
+/// Counts the loop devices that are backed by a file of this node.
 pub fn loop_devices(ground: &Ground) -> usize {
     let devices = fs::read_dir("/sys/block").expect("sysfs is mounted").flatten();
     let files = devices.filter_map(|device| fs::read_to_string(device.path().join("loop/backing_file")).ok());
-    // The kernel shows the path as the process saw it that chose the file.
+    // Match only the folder's name, because the kernel shows the path as it looked to the process that attached the file.
     let own = ground.path().file_name().expect("it has a name").to_string_lossy();
     files.filter(|file| file.contains(&*own)).count()
 }
@@ -53,7 +53,7 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
         chown(root.join("data"), Some(1000), Some(1001)).expect("this process is root");
     }));
     let mut rig = ground.connect();
-    // Four tasks begin at once, and each waits until it sees the files of all.
+    // Four tasks begin at once, and each waits until it sees the files that the other three have created.
     let meet = "touch /data/t$(hostname); until [ $(ls /data | wc -l) = 5 ]; do sleep 0.05; done; echo met; sleep 600";
     (1..=4).for_each(|number| rig.call_start(&with_size(number, Some(32), meet), &image));
     (1..=4).for_each(|_| assert!(matches!(rig.event().1, TaskEvent::Up { .. })));
@@ -63,13 +63,13 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
     ground.kill_runner();
     let mut rig = ground.connect();
     assert!((16..32).contains(&room(&mut rig, &image, 5, Some(32))));
-    // As after a restart of the machine: no process and no mount is left.
+    // Simulate a reboot: no process and no mount is left.
     ground.kill_runner();
     ground.end();
     assert_nothing_is_mounted(&ground);
     rig = ground.connect();
     until("the runner to record the ends", BOUND, || ground.recorded().iter().all(|task| task.exit.is_some()).then_some(()));
-    // This runner may still report these ends, but the next one does not.
+    // This runner may still send events about the ended tasks, which would confuse the checks below. So replace it with a new runner.
     ground.kill_runner();
     drop(rig);
     let mut rig = ground.connect();
@@ -89,7 +89,7 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
 fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
     let ground = Ground::new();
     let (image, mut rig) = (busybox(&ground), ground.connect());
-    // The change must wait for the task that still writes to the folder.
+    // The volume starts as a plain folder. Giving it a size must wait until the task that writes to the folder has ended.
     let write = "head -c 12582912 /dev/urandom >/data/rows; chown app /data /data/rows; chmod 750 /data; \
                  trap 'echo last >/data/end; exit' TERM; echo ready; while :; do sleep 0.05; done";
     rig.start(&with_size(1, None, write), &image);
@@ -105,7 +105,7 @@ fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
 
     assert!((8..20).contains(&room(&mut rig, &image, 3, Some(32))));
     assert!((36..52).contains(&room(&mut rig, &image, 4, Some(64))));
-    // A crash has come between the growth of the file and that of its file system.
+    // Simulate a crash after the volume's file was enlarged, but before its file system was enlarged.
     assert_nothing_is_mounted(&ground);
     fs::write(ground.volumes().join("_/.db.7.grows"), "").expect("the disk works");
     fs::File::options().write(true).open(path(&ground)).and_then(|file| file.set_len(128 * MIB)).expect("the disk works");

@@ -1,4 +1,4 @@
-//! Writes tar archives, also those that no proper program would write.
+//! Writes tar archives, including malformed and malicious ones.
 
 use flate2::{Compression, write::GzEncoder};
 use std::io::Write;
@@ -15,12 +15,12 @@ pub const FIFO: u8 = b'6';
 pub struct Entry<'a> {
     pub path: &'a str,
     pub kind: u8,
-    /// Where a link leads to.
+    /// The target of a link.
     pub to: &'a str,
     pub mode: u32,
     pub owner: u32,
     pub content: &'a [u8],
-    /// The size that the header names, if it is not that of the content.
+    /// A false size to write into the header. `None`: write the real size of the content.
     pub size: Option<u64>,
 }
 

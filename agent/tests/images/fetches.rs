@@ -38,7 +38,7 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
     let registry = Registry::open();
     let layer = Archive::default().file("noise", &noise(3_000_000)).end();
     let pushed = registry.push("acme/app", "1", from_ref(&layer), json!({}));
-    // Like the storage servers of real registries, this one refuses requests that contain the registry's login.
+    // Like the storage servers of real registries, this server refuses requests that contain the registry's login.
     let store = Proxy::start(&registry.address, |_| {
         |asked| {
             if asked.0.contains("\r\nauthorization:") { Answer::Say("400 Bad Request".into(), Vec::new()) } else { Answer::Cut(700_000) }
@@ -98,7 +98,8 @@ fn a_fetch_that_is_killed_at_any_moment_continues_where_it_stopped() {
     });
     let rig = Rig::new();
     let part = rig.path().join("images/blobs").join(packed.hex()).with_extension("part");
-    // The answer begins with headers, which are no part of the layer.
+    // `moment` also counts the HTTP headers of the answer, which are not part of the layer. So the checks below allow the file to be up to
+    // 1,000 bytes shorter.
     let length = || fs::metadata(&part).map_or(0, |about| about.len() as usize);
     let wanted = image(format!("{}/app", proxy.address), pushed);
     block_on(async {

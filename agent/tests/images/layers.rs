@@ -1,5 +1,6 @@
-//! Unpacks layers: proper ones, whose files must be as the archive says, and those that try to reach other files. These tests need root:
-//! otherwise the files would belong to ids that this process cannot use.
+//! Tests the unpacking of image layers. The files of a valid layer must match its archive. A malicious layer must not reach files outside
+//! its folder. These tests need root, because otherwise the unpacked files would belong to ids from /etc/subuid, which this process cannot
+//! use.
 
 use crate::{
     archive::{Archive, DEVICE, Entry, FIFO, FILE, PLAIN, gzip},
@@ -168,7 +169,7 @@ fn an_incomplete_layer_leaves_no_files() {
     assert!(why.contains("ends early"), "{why}");
     assert_eq!(rig.layers().len(), 0, "a refused layer must leave no files");
 
-    // Two processes unpack a layer. Kill the first one while the second one writes files.
+    // Unpacking a layer uses two processes, a parent and its child. Kill the parent while the child writes files.
     let folder = rig.path().display().to_string();
     let unpacking = |first: bool| {
         let wanted = |about: &str| about.contains("__unpack\0") && about.contains(&folder);

@@ -1,4 +1,4 @@
-//! Tests how a node gets images: from real and from hostile registries, and from proper and hostile archives.
+//! Tests how a node gets images: from real and hostile registries, and from valid and hostile archives.
 
 mod archive;
 #[path = "../common/mod.rs"]

@@ -1,4 +1,5 @@
-//! A small server in front of a registry. For each request, a rule of the test decides whether to pass it on or to misbehave.
+//! A small server in front of a registry. The test supplies a function, called the rule. For each request, the rule decides whether the
+//! server forwards the request or misbehaves.
 
 use crate::common;
 use std::{
@@ -45,7 +46,8 @@ struct Inner {
 }
 
 impl Proxy {
-    /// `rule` gets the address of this server.
+    /// Starts the server. `rule` is called once with the server's address, and returns the function that decides how to answer each
+    /// request.
     pub fn start<R: Fn(&Request) -> Answer + Send + Sync + 'static>(registry: &str, rule: impl FnOnce(&str) -> R) -> Proxy {
         let address = common::address();
         let listener = TcpListener::bind(&address).expect("no other test uses this address");
@@ -86,7 +88,8 @@ impl Inner {
             client.read_exact(&mut byte)?;
             head.push(byte[0]);
             if !head[0].is_ascii_uppercase() {
-                // The client tries TLS first. Go's HTTP servers give this answer to TLS.
+                // The client tries TLS first. Answer as a registry would: Go's plain HTTP server responds to a TLS handshake with this
+                // error.
                 return client.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n");
             }
         }

@@ -1,4 +1,4 @@
-//! A registry: Debian's `docker-registry` on a loopback address, and how to put images there.
+//! Runs a real registry (Debian's `docker-registry`) on a loopback address, and pushes images to it.
 
 use crate::{archive::gzip, common};
 use agent::model::digest::Digest;
@@ -14,7 +14,8 @@ use ureq::{
     tls::{Certificate, RootCerts, TlsConfig},
 };
 
-/// A user of a registry with a login. The hash is a test vector of bcrypt's implementation by Openwall.
+/// The user name and password for the private registry. The password and its `HASH` are a test vector from Openwall's bcrypt
+/// implementation.
 pub const USER: (&str, &str) = ("reader", "U*U");
 const HASH: &str = "$2a$05$CCCCCCCCCCCCCCCCCCCCC.E5YPO9kmyuRGyh0XouQYb4YMJKvyOeW";
 
@@ -27,12 +28,12 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Everyone may read and write, without encryption.
+    /// Starts a registry that needs no login and uses no TLS.
     pub fn open() -> Registry {
         Registry::start(false)
     }
 
-    /// Only [`USER`] may read and write. The registry's certificate is in `certificate()`.
+    /// Starts a registry that uses TLS and accepts only [`USER`]. `certificate()` returns the path of its certificate.
     pub fn private() -> Registry {
         Registry::start(true)
     }
@@ -58,7 +59,7 @@ impl Registry {
             config["auth"] = json!({ "htpasswd": { "realm": "test", "path": format!("{path}/users") } });
             tls = TlsConfig::builder().root_certs(RootCerts::from([Certificate::from_der(made.cert.der()).to_owned()])).build();
         }
-        // JSON is YAML.
+        // The registry expects YAML, and JSON is valid YAML.
         fs::write(folder.path().join("config"), config.to_string()).expect("the disk works");
         let mut command = Command::new("docker-registry");
         command.arg("serve").arg(folder.path().join("config")).stdout(Stdio::null()).stderr(Stdio::null());
@@ -92,7 +93,7 @@ impl Registry {
         json!({ "mediaType": kind, "digest": digest.to_string(), "size": blob.len() })
     }
 
-    /// Stores an image with these layers. They are archives without compression.
+    /// Stores an image with these layers. Pass each layer as an uncompressed tar archive.
     pub fn push(&self, name: &str, tag: &str, layers: &[Vec<u8>], settings: Value) -> Digest {
         let config = config(layers, settings).to_string();
         let layer = |layer: &Vec<u8>| self.add(name, "application/vnd.oci.image.layer.v1.tar+gzip", &gzip(layer));

@@ -1,4 +1,4 @@
-//! The images of one node, and its runner.
+//! Helpers for tests of images: sets up the image store of one node, and starts the node's runner.
 
 use crate::common;
 use agent::{
@@ -26,7 +26,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// How long these tests let a node try again while a registry fails.
+/// How long a node in these tests keeps retrying when a registry fails.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub struct Rig {
@@ -65,7 +65,7 @@ impl Rig {
         processes(|about| about.contains("discod\0__fetch\0") && about.ends_with(&format!("\n{}", std::process::id())))
     }
 
-    /// Sends a layer to the runner as the daemon does, but at most `most` bytes of it. `digest`: that of the unpacked layer.
+    /// Sends a layer to the runner as the daemon does, but at most `most` bytes of it. `digest` is the digest of the uncompressed layer.
     pub fn unpack(&self, packed: &[u8], digest: Digest, below: &[Digest], most: usize) -> Result<(), String> {
         let socket = self.runner();
         let answer = block_on(async {
@@ -136,7 +136,8 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     common::block_on(async |_| work.await)
 }
 
-/// The running processes for which `wanted` is true. It gets the command line, a line break and the parent's process id.
+/// Returns the running processes for which `wanted` is true. The argument of `wanted` consists of the process's command line, a line break
+/// and the parent's process id.
 pub fn processes(wanted: impl Fn(&str) -> bool) -> Vec<u32> {
     let about = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;

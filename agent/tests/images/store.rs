@@ -1,4 +1,4 @@
-//! Images that come from archives, and what happens to images that are damaged or not needed.
+//! Tests importing images from archives, and the handling of images that are damaged or no longer needed.
 
 use crate::{
     archive::{Archive, Entry, PLAIN, gzip},
@@ -9,7 +9,7 @@ use agent::model::digest::Digest;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
-/// Gives an archive to a node.
+/// Imports an image archive into the node's image store.
 fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, String> {
     let path = rig.path().join("archive");
     fs::write(&path, archive).expect("the disk works");
@@ -20,11 +20,11 @@ fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, Strin
 #[test]
 fn an_image_comes_from_an_archive_of_any_common_program() {
     let layer = Archive::default().file("a", "a").end();
-    // Equal layers count once: overlayfs takes no folder twice.
+    // The image lists the same layer twice. The node must use the layer only once, because overlayfs refuses a folder that is listed twice.
     let settings = config(&[layer.clone(), layer.clone()], json!({ "Cmd": ["a"] })).to_string();
     let rig = Rig::new();
 
-    // As Docker wrote it before version 25: equal layers are links, and the list comes last.
+    // An archive in the format of Docker before version 25: a repeated layer is a symlink, and manifest.json comes last.
     let list = json!([{ "Config": "c.json", "RepoTags": ["app:1"], "Layers": ["one/layer.tar", "two/layer.tar"] }]).to_string();
     let archive = Archive::default()
         .folder("one/", 0o755, 0)

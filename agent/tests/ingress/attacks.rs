@@ -1,4 +1,5 @@
-//! What attackers try: smuggled requests, false headers, other names, slow requests, many passwords.
+//! Tests attacks on the ingress, the HTTP proxy in front of public services: request smuggling, forged headers, mismatched host names, slow
+//! requests and password guessing.
 
 use crate::{
     frame, has,
@@ -105,7 +106,7 @@ fn slow_requests_do_not_block_other_visitors() {
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
         assert!(begun.elapsed() < Duration::from_secs(5));
     }
-    // The server closed those that had been silent for longest.
+    // To make room, the server has closed the connections that were silent for the longest time.
     let mut closed = 0;
     for stream in &mut slow[..150] {
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above 0");
@@ -114,17 +115,18 @@ fn slow_requests_do_not_block_other_visitors() {
     assert!(closed > 100, "only {closed} of 150 were closed");
 }
 
-/// Over HTTP/2, each connection carries several requests. The visitors here want as much as possible, and read nothing.
+/// Over HTTP/2, each connection carries several requests. In this test, the visitors request endless answers and announce the largest
+/// flow-control window, but never read.
 #[test]
 fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
     let (pid, most) = (rig.pid(), (i32::MAX as u32).to_be_bytes());
-    // SETTINGS_INITIAL_WINDOW_SIZE is 4.
+    // The setting with id 4 is SETTINGS_INITIAL_WINDOW_SIZE.
     let settings = frame(4, 0, 0, &[&[0, 4][..], &most].concat());
     let window = frame(8, 0, 0, &(i32::MAX as u32 - 65_535).to_be_bytes());
-    // GET, https, then `:path` (4) and `:authority` (1) as literals.
+    // HPACK-encoded headers: GET and https from the static table, then `:path` (index 4) and `:authority` (index 1) with literal values.
     let headers = [&[0x82, 0x87, 0x04, 8][..], b"/endless", &[0x01, 11], b"example.org"].concat();
     let requests = (0..32).flat_map(|n| frame(1, 5, 2 * n + 1, &headers));
     let all: Vec<u8> = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".iter().copied().chain(settings).chain(window).chain(requests).collect();

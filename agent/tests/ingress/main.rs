@@ -60,7 +60,8 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
 fn http2_and_http1_look_the_same_to_a_task() {
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
-    // GET, https and `/` from the static table, then literals without an index (RFC 7541, 6.2.2): `:authority` is 1, `cookie` is 32.
+    // HPACK-encoded headers: GET, https and `/` from the static table, then headers with literal values (RFC 7541, 6.2). Their names also
+    // come from the static table: `:authority` has index 1, and `cookie` has index 32.
     let cookie = |value: &[u8]| [&[0x0f, 32 - 15, value.len() as u8][..], value].concat();
     let headers = [&[0x82, 0x87, 0x84, 0x41, 11][..], b"example.org", &cookie(b"a=1"), &cookie(b"b=2")].concat();
     let mut stream = rig.try_tls("example.org", "h2").expect("the certificate is valid");
@@ -130,7 +131,7 @@ fn a_task_that_closes_unused_connections_loses_no_request() {
     let mut visitor = rig.tls();
     for round in 0..40 {
         has(&ask(&mut visitor, &get("/", "example.org", "")), &["HTTP/1.1 200"]);
-        // The next request meets the moment in which the task closes the connection.
+        // Time the next request so that it arrives just when the task closes its idle connection.
         thread::sleep(Duration::from_millis(190 + round % 5 * 5));
     }
     assert!(task.connections.load(SeqCst) > 1, "the task has closed some");
@@ -146,7 +147,8 @@ fn requests_are_remembered_without_their_secrets() {
         &["401"],
     );
     has(&ask(&mut rig.plain(), &get("/", "other.example", "")), &["HTTP/1.1 404"]);
-    // This visitor leaves while the request waits for a task. A visitor who leaves before the process has read the request does not count.
+    // This visitor disconnects while its request waits for a task. If it disconnects before the ingress process has read the request,
+    // nothing is recorded. So retry with a longer wait until the request is recorded.
     rig.serve(&[]);
     let (mut stay, is_over) = (Duration::from_millis(50), || rig.requests().0.requests.len() == 3);
     while !is_over() {
@@ -174,7 +176,7 @@ fn events_arrive_one_by_one() {
     rig.serve(&[&task]);
     let (mut visitor, seen) = (rig.tls(), rig.folder.path().join("seen"));
     visitor.write_all(get("/events", "example.org", &format!("X-Seen: {}\r\n", seen.display())).as_bytes()).expect("the process reads");
-    // The task sends the second event only after this.
+    // The task sends the second event only after the file `seen` exists. So the first event must arrive on its own, without being buffered.
     has(&read(&mut visitor, Some("data: 0")), &["data: 0"]);
     fs::write(&seen, "").expect("the folder is ours");
     has(&read(&mut visitor, Some("data: 1")), &["data: 1"]);

@@ -1,4 +1,5 @@
-//! Starts the real process `discod ingress`. The test takes the place of the daemon and of the process `discod links`.
+//! Starts the real process `discod ingress`, the HTTP proxy in front of public services. The test plays the two processes that it talks to:
+//! the daemon, and `discod links`, which opens connections to tasks.
 
 use super::task::Task;
 use agent::{
@@ -41,7 +42,7 @@ pub struct Rig {
     pub https: SocketAddr,
     certificate: ServedCertificate,
     client: Arc<ClientConfig>,
-    /// The tasks that `discod links` finds now.
+    /// The addresses of the tasks to which the simulated `discod links` currently connects.
     tasks: Arc<Mutex<Vec<SocketAddr>>>,
 }
 
@@ -89,13 +90,13 @@ impl Rig {
         block_on(wire::send(&mut &self.daemon, message)).expect("the process listens");
     }
 
-    /// Waits until the process has handled all earlier messages.
+    /// Waits until the ingress process has handled all earlier messages.
     pub fn look(&self) -> Seen {
         self.tell(&Message::Look);
         block_on(wire::receive(&mut &self.daemon)).expect("the process answers").expect("the process runs")
     }
 
-    /// Asks on a connection of its own, as the daemon does.
+    /// Sends a query on a separate connection, as the daemon does, and returns the answer.
     fn ask<T: for<'b> minicbor::Decode<'b, ()>>(&self, question: &Message) -> T {
         let stream = UnixStream::connect(self.folder.path().join(SOCKET)).expect("the process listens");
         let stream = Async::new(stream).expect("a socket can be asynchronous");
@@ -103,12 +104,12 @@ impl Rig {
         block_on(wire::receive(&mut &stream)).expect("the process answers").expect("the process runs")
     }
 
-    /// The requests that the process remembers.
+    /// Returns the recent requests that the ingress process has recorded, and its request counters.
     pub fn requests(&self) -> (Batch, Vec<Count>) {
         (self.ask(&Message::Requests(Wanted { service: "web".into(), ..Wanted::default() })), self.ask(&Message::Counts))
     }
 
-    /// Answers the questions of the process as `discod links` does.
+    /// Starts a thread that simulates `discod links`: it answers the ingress process's requests for connections to tasks.
     fn give_links(&self) {
         let (ours, theirs) = UnixStream::pair().expect("there are free descriptors");
         self.tell(&Message::Links);
@@ -211,7 +212,8 @@ pub fn number(task: &SocketAddr) -> TaskNumber {
     TaskNumber(task.port().into())
 }
 
-/// Reads one answer, or as much as there is when `until` has arrived or the connection ends.
+/// Reads one complete HTTP response. If `until` is set, reads until that text has arrived instead. If the connection ends earlier, returns
+/// what was read.
 pub fn read(stream: &mut dyn Stream, until: Option<&str>) -> String {
     let (mut got, mut piece, begun) = (Vec::new(), [0; 16 * 1024], Instant::now());
     while begun.elapsed() < BOUND {
@@ -237,7 +239,7 @@ pub fn ask(stream: &mut dyn Stream, request: &str) -> String {
     read(stream, None)
 }
 
-/// `headers`: complete lines.
+/// Builds a GET request. `headers` holds additional header lines, each with its line ending.
 pub fn get(path: &str, host: &str, headers: &str) -> String {
     format!("GET {path} HTTP/1.1\r\nHost: {host}\r\n{headers}\r\n")
 }

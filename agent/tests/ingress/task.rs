@@ -1,4 +1,4 @@
-//! A small web server that takes the place of a task. It answers with what it was sent.
+//! A small web server that takes the place of a task. Its answer contains the head of the request that it received.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},
@@ -14,7 +14,7 @@ use std::{
 #[derive(Clone)]
 pub struct Task {
     pub address: SocketAddr,
-    /// The connections so far.
+    /// How many connections the server has accepted.
     pub connections: Arc<AtomicUsize>,
 }
 
@@ -68,7 +68,8 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
         };
         if head.starts_with("GET /events ") {
             out.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n8\r\ndata: 0\n\r\n")?;
-            // Send the next event only when the visitor has seen the first one. The visitor then creates this file.
+            // Wait until the visitor has seen the first event before sending the next one. The visitor signals this by creating the file
+            // that the header `X-Seen` names.
             let seen = value("x-seen").unwrap_or_default();
             while !std::path::Path::new(&seen).exists() {
                 thread::sleep(Duration::from_millis(10));

@@ -184,7 +184,7 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
         rig.start(shell(2, "sleep 0.2; exit 7")).await;
         for _ in 0..3 {
             folder.kill_runner();
-            // Do not use `until` here: it would block the daemon's side, which starts the next runner.
+            // Do not use `until` here. It blocks this thread, which also runs the daemon's code that starts the next runner.
             while !folder.runner().alive().expect("/proc exists") {
                 async_io::Timer::after(Duration::from_millis(5)).await;
             }
@@ -248,7 +248,8 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
             agent.kill();
             kill_runner();
         }
-        // A forked process that waited for its record when the runner was killed ends without running the task's program.
+        // The runner may have been killed after it forked a process, but before it wrote the task's record. Such a process must exit
+        // without running the task's program.
         let recorded =
             || all_in(&folder.path().join("tasks")).expect("the folder can be listed").iter().map(|task| task.pid).collect::<BTreeSet<_>>();
         let unrecorded = || processes_of(node).difference(&recorded()).copied().collect::<Vec<_>>();
@@ -260,7 +261,8 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
     }
 }
 
-/// Only the newest part of a log stays on the disk, but its offsets count from the first byte.
+/// Only the newest part of a log stays on the disk. But the file's length still includes the freed part, so it shows whether all output has
+/// arrived.
 #[test]
 fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
     const LAST: u64 = 12_500_000;
@@ -339,7 +341,7 @@ fn invalid_records_are_set_aside_and_do_not_block_other_tasks() {
     });
 }
 
-/// The node's control group, or an empty set if the machine does not allow one.
+/// Returns a set that contains the node's control group. The set is empty if the machine does not allow control groups.
 fn groups_of(folder: &Path) -> BTreeSet<PathBuf> {
     let tasks = all_in(&folder.join("tasks")).expect("the folder can be listed");
     tasks.iter().filter_map(|task| Some(Path::new(task.cgroup.as_ref()?).parent()?.to_owned())).collect()
@@ -374,7 +376,7 @@ fn tasks_of_a_dead_daemon_can_be_ended_with_their_records() {
     let (agent, words) = AgentSide::begin("tasks", folder.path(), fresh_node());
     agent.kill();
     let groups = groups_of(folder.path());
-    // The control group of a task whose record the runner had no time to write.
+    // Simulate a runner that created a task's control group, but died before it wrote the task's record.
     groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("where there are groups, we may make them"));
     end_recorded(&folder.path().join("tasks"), Duration::from_secs(5)).expect("this test started the processes");
     assert!(words.iter().all(|pid| !lives(pid.parse().expect("a pid"))));

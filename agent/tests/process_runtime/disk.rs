@@ -1,4 +1,4 @@
-//! Tests what happens to tasks and their output when the disk with the logs does not answer.
+//! Tests what happens to tasks and their output when the disk with the logs hangs.
 
 use crate::{
     common,
@@ -47,8 +47,9 @@ fn run(program: &str, arguments: &[&Path]) {
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Writes 1000 bytes every millisecond for seven seconds. Then it writes again and again how many lines that were, how long the longest
-/// write took, in milliseconds, and how often it has written this.
+/// A Perl script that writes a line of 1000 bytes every millisecond for seven seconds. Then it prints a summary line once a second. The
+/// summary has three numbers: how many lines were written, how many milliseconds the longest write took, and how many summaries have been
+/// printed.
 const WRITER: &str = r#"
 use POSIX; $| = 1;
 my $ticks = POSIX::sysconf(POSIX::_SC_CLK_TCK);
@@ -66,7 +67,7 @@ for my $times (1 .. 1000) {
 }
 "#;
 
-/// How long the disk does not answer.
+/// How long the disk hangs.
 const FROZEN: Duration = Duration::from_secs(5);
 
 #[test]
@@ -97,7 +98,7 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
         let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();
         assert!(missing > 100, "the pipe holds 64 lines: {missing}");
-        // If the disk is still slow, earlier lines with `wrote` may be missing too.
+        // If the disk is still slow, earlier summary lines may have been discarded too.
         assert_eq!(present + missing, wrote + times - 1, "{last}");
         match rig.event().await {
             (1, TaskEvent::OutputLost { lines, .. }) => assert!(lines > 0 && lines <= missing as u64, "{lines} of {missing}"),

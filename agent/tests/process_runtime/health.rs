@@ -32,7 +32,7 @@ fn program(script: &str) -> Check {
     Check::Command(["/bin/sh", "-c", script].map(str::to_owned).into())
 }
 
-/// The result of the next check that is reported: why it has failed, or `None`.
+/// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
 async fn result(rig: &Rig) -> Option<String> {
     match rig.event().await.1 {
         TaskEvent::Checked { failure } => failure,

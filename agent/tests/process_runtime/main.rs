@@ -1,4 +1,5 @@
-//! Tests the runtime with real processes: it starts tasks, reports how they end, and ends them with everything they started.
+//! Tests the runtime, which is the daemon's interface to the runner, with real processes. The runtime must start tasks, report how they
+//! end, and stop them together with all their child processes.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -232,14 +233,16 @@ fn anonymous_kib(pid: u32) -> u64 {
 #[test]
 fn a_paused_task_can_be_continued_and_stopped() {
     on_a_node(async |rig, _| {
-        // `Pause` reports nothing when it is done. The start of a running task is answered at once, so wait for that answer.
+        // `Pause` reports nothing when it is done. But calls are carried out in order. So send a `Start` for the task that already runs,
+        // and wait for the event that answers it.
         let pause = async |on| {
             rig.runtime.carry_out(TaskCall::Pause { number: TaskNumber(1), on });
             rig.call_start(shell(1, "true"));
             rig.event().await;
         };
         let (pid, _) = rig.start(shell(1, "trap 'echo bye; exit 0' TERM; while :; do sleep 0.05; done")).await;
-        // A paused process is frozen by its control group, or stopped by a signal if it has none. Either way it starts no more children.
+        // A paused process is frozen through its control group, or stopped by a signal if it has no control group. Either way it starts no
+        // more children.
         let child = || fs::read_to_string(format!("/proc/{pid}/task/{pid}/children")).unwrap_or_default();
         pause(true).await;
         let still = || {

@@ -1,4 +1,4 @@
-//! Tests that the runner becomes another program while its tasks run (`disco upgrade`).
+//! Tests renewal: the runner replaces its own program with execve(2) while its tasks keep running (`disco upgrade`).
 
 use crate::{
     common::{self, BOUND, until},
@@ -32,7 +32,7 @@ use std::{
 
 const DISCOD: &str = env!("CARGO_BIN_EXE_discod");
 
-/// Asks the runner to become this program. `None`: the runner has ended.
+/// Asks the runner to switch to this program. Returns `None` if the runner exits without an answer.
 async fn ask(ground: &Ground, program: &Path) -> Option<Renewal> {
     let socket = ground.path().join("tasks").join(wire::SOCKET);
     let path = SocketPath::of(&socket).expect("the folder is there");
@@ -58,7 +58,7 @@ fn script(folder: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// The task `number` prints this many numbers, and ends with its number as the exit code.
+/// Returns how many numbers the task `number` prints. The task then exits with `number` as its exit code.
 fn last_of(number: u64) -> u64 {
     number * 400_000
 }
@@ -107,7 +107,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             assert!(numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)), "{:?}", lines.last());
             assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no line is missing or twice");
         }
-        // Every process that the earlier programs had started was reaped.
+        // The runner must also reap the processes that it started before a renewal.
         let is_zombie = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("State:\tZ"));
         let children = || {
             let all = fs::read_dir("/proc").expect("/proc exists").flatten();
@@ -125,7 +125,7 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
         rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done")).await;
         rig.line(1, |line| line == "ready");
         rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None, drains: false });
-        // Do not use `until` here: it would block the daemon's side, which passes on the call.
+        // Do not use `until` here. It blocks this thread, which also runs the daemon's code that sends the call to the runner.
         while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
@@ -176,7 +176,7 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
             }
             assert!(ground.runner() == runner && parent_of(task) == runner.pid);
         }
-        // After a failed execve(2), a closed connection must still not end the runner: it ignores SIGPIPE (13).
+        // After a failed execve(2), the runner must still ignore SIGPIPE (signal 13), or a closed connection would kill it.
         let status = fs::read_to_string(format!("/proc/{}/status", runner.pid)).expect("the process runs");
         let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel tells it");
         assert_eq!(u64::from_str_radix(ignored.trim(), 16).expect("a mask") >> 12 & 1, 1, "{ignored}");
@@ -196,7 +196,7 @@ fn discod_runner_renew_replaces_the_program_of_the_runner() {
     on_a_node(async |rig, ground| {
         let newer = ground.path().join("discod");
         fs::copy(DISCOD, &newer).expect("there is room");
-        // Another digest makes it another program.
+        // Append some bytes, so that the copy has another digest and the runner treats it as a different program.
         OpenOptions::new().append(true).open(&newer).and_then(|mut file| file.write_all(b"newer")).expect("the file was just created");
         rig.start(shell(1, "exec sleep 1000")).await;
         let socket = ground.path().join("tasks").join(wire::SOCKET);

@@ -1,4 +1,5 @@
-//! Helpers for tests of the runtime: start it on a temporary folder, send it calls, and wait for its events.
+//! Helpers for tests of the runtime, which is the daemon's interface to the runner. They start the runtime on a temporary folder, send it
+//! calls, and wait for its events.
 
 use crate::common::{self, BOUND, until};
 use agent::{
@@ -41,12 +42,12 @@ pub struct Rig {
     pub logs: PathBuf,
 }
 
-/// Where the runner of a node in `folder` is.
+/// Returns the paths that the runner uses for a node in `folder`.
 pub fn place(folder: &Path) -> Place {
     Place { tasks: folder.join("tasks"), logs: folder.join("logs"), program: env!("CARGO_BIN_EXE_discod").into(), service: None }
 }
 
-/// A node id that no other test uses, also not in another test process.
+/// A node id that no other test uses, not even in another test process.
 pub fn fresh_node() -> NodeId {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NodeId(u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed))

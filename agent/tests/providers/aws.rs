@@ -1,4 +1,5 @@
-//! Tests the AWS provider in the test cloud: the promises that all providers keep, and the functions that only this provider has.
+//! Tests the AWS provider against the test cloud, a local simulation of AWS. The tests cover the guarantees that all providers must give,
+//! and the functions that only this provider has.
 
 use crate::{
     cloud::Cloud,
@@ -231,7 +232,8 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     let drift = || aws.drift(&parameters).expect("EC2 answers");
     assert_eq!(drift(), []);
 
-    // A person lets one address reach a port. This rule stays when a service wants the port open to everybody, and also afterwards.
+    // An administrator adds a rule by hand that opens a port to one address. The rule must stay when a service opens the same port to all
+    // addresses, and also when the service no longer needs the port.
     let own_rule = Rule::tcp(8081, Peer::Ipv4("203.0.113.7/32".into()));
     aws.client().authorize_ingress(&group, std::slice::from_ref(&own_rule)).expect("the port was opened");
     let (web, dns) = (OpenPort::tcp(8081), OpenPort { port: 53, udp: true });

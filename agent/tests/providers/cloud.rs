@@ -1,4 +1,5 @@
-//! The test cloud, with the functions that the tests of the AWS provider need.
+//! Helpers for the tests of the AWS provider. These tests use a test cloud, which consists of the AWS simulator moto and a proxy in front
+//! of it that can inject faults.
 
 use crate::running::Running;
 use sigv4_ec2::{Client, Credentials, Filter};
@@ -41,7 +42,7 @@ impl Cloud {
         self.0.order("POST", "/settings", order);
     }
 
-    /// Number of instances that EC2 would bill. Asks moto directly, because the proxy shows changes late.
+    /// Number of instances that EC2 would bill. Asks moto directly, because the proxy may delay changes, as the real EC2 does.
     pub fn billed(&self, cluster: &str) -> usize {
         let direct = self.client_at("CLOUD_MOTO", "ADMIN");
         let found = direct.describe_instances(&[], &[Filter::tag("disco:cluster-id", cluster)]).expect("moto answers");

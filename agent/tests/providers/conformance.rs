@@ -1,4 +1,4 @@
-//! Tests the promises that every provider keeps. `drivers/provider/mod.rs` describes them.
+//! Tests the guarantees that every provider must give. `drivers/provider/mod.rs` describes them.
 
 use agent::{
     drivers::provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation},
@@ -18,7 +18,7 @@ const BOUND: Duration = Duration::from_secs(200);
 
 /// The environment in which a provider is tested, for one cluster.
 pub trait Stage: Sync {
-    /// A new provider that remembers nothing, like that of the next leader.
+    /// Returns a new provider object with no cached state, as a newly elected leader would have.
     fn provider(&self) -> Box<dyn Provider>;
 
     /// Returns the same request for the same ordinal.
@@ -31,11 +31,11 @@ pub trait Stage: Sync {
     /// Number of machines that cost money now, as the provider would bill them.
     fn billed(&self) -> usize;
 
-    /// Makes the next launch succeed, but lose its answer.
+    /// Arranges that the next launch succeeds but its answer is lost.
     fn lose_next_answer(&self);
 }
 
-/// Tests all promises, each in a new environment.
+/// Tests all guarantees, each in a new environment.
 pub fn hold_to_it<S: Stage>(stage: impl Fn() -> S) {
     if !stage().provider().capabilities().launches {
         return unsupported_calls_fail_permanently(&stage());
@@ -149,8 +149,8 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
     assert_eq!(stage.billed(), 0, "a finished operation must not launch another instance");
 }
 
-/// For a provider whose machines exist already. Such a provider lists the machines, and refuses all other requests with a permanent error,
-/// so that the leader does not repeat them.
+/// Tests a provider that cannot launch machines and only uses existing ones. Such a provider lists the machines, and refuses all other
+/// requests with a permanent error, so that the leader does not repeat them.
 fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     let provider = stage.provider();
     assert!(matches!(provider.launch_first(&stage.first()), Err(ProviderError::Unsupported { .. })));

@@ -1,4 +1,4 @@
-//! Tests that the cluster changes only its own records in Route 53. Moto takes the place of Amazon's service.
+//! Tests that the cluster changes only its own records in Route 53. The AWS simulator moto takes the place of Amazon's service.
 
 use crate::running::Running;
 use agent::{
@@ -12,7 +12,8 @@ use sigv4_ec2::{Client, Credentials, RecordChange, RecordSet};
 use std::{env, process::Command};
 
 const TEST: &str = "dns::records_that_somebody_else_has_set_are_never_changed";
-/// The driver finds moto by this variable, like Amazon's own tools. So the test runs in a process that has it.
+/// The DNS driver reads the URL of Route 53 from this environment variable, as Amazon's own tools do. So the test runs itself again in a
+/// child process in which the variable points to moto.
 const ENDPOINT: &str = "AWS_ENDPOINT_URL_ROUTE_53";
 const LOGIN: &str = "TEST_LOGIN";
 
@@ -25,7 +26,7 @@ fn start_with_moto() {
     python.args(["-c", create, cloud.variable("CLOUD_MOTO")]).envs(&cloud.variables);
     python.env("AWS_ACCESS_KEY_ID", &id).env("AWS_SECRET_ACCESS_KEY", &secret);
     assert!(python.status().expect("Python starts").success());
-    // Moto takes the query of a GET request for its body, and then refuses every signature. So it must not check them here.
+    // Turn off moto's signature check. Moto mistakes the query of a GET request for its body, and would therefore reject valid signatures.
     ureq::post(format!("{}/moto-api/reset-auth", cloud.variable("CLOUD_MOTO"))).send("inf").expect("moto answers");
     let mut test = Command::new(env::current_exe().expect("Linux knows the path of this program"));
     test.args([TEST, "--exact", "--nocapture"]).env(ENDPOINT, cloud.variable("CLOUD_MOTO")).env(LOGIN, format!("{id}:{secret}"));
@@ -59,7 +60,8 @@ fn records_that_somebody_else_has_set_are_never_changed() {
     }
     assert_eq!((set("*.a.org", &[]), values("*.a.org"), values("_disco-any.a.org")), (Ok(()), vec![], vec![]));
 
-    // A person has moved one name to another server, and never given the other to the cluster.
+    // An administrator sets two records by hand. The cluster had set `www.a.org` before, and has never set `old.a.org`. It must now change
+    // neither record.
     assert_eq!(set("www.a.org", &["192.0.2.1"]), Ok(()));
     for name in ["www.a.org", "old.a.org"] {
         by_hand(name);

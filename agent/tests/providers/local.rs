@@ -1,5 +1,5 @@
-//! Tests what only the local provider does. A shell script replaces `discod`: it detaches, waits until its process is recorded, notes that
-//! it started, and sleeps.
+//! Tests what only the local provider does. A shell script replaces `discod`: it detaches, waits until the provider has recorded its pid,
+//! appends the pid to the file `started`, and sleeps.
 
 use crate::conformance::{self, Stage};
 use agent::{
@@ -244,8 +244,8 @@ fn a_pid_that_another_process_has_now_is_not_killed() {
     }
     assert!(bystander.0.try_wait().expect("this test started the process").is_none(), "another process was killed");
 
-    // The leader can get the process id of an instance that has ended. The provider must not mistake the leader's process for this
-    // instance.
+    // The kernel may reuse the process id of an ended instance for the leader's own process. The provider must not mistake the leader's
+    // process for this instance.
     let us = ProcessRecord::of(std::process::id()).expect("/proc works").expect("this process exists");
     assert!(us.is_ours());
     ProcessRecord { started: us.started - 1, ..us }.write(&project.instance("i-2").join("pid")).expect("the file can be written");

@@ -1,4 +1,4 @@
-//! Tests each provider: the promises that all providers keep, and the functions that only one provider has.
+//! Tests each provider: the guarantees that all providers must give, and the functions that only one provider has.
 
 mod aws;
 mod cloud;

@@ -1,4 +1,5 @@
-//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and what is called later.
+//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and which functions of the script
+//! the node calls later.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn host(source: &str) -> ScriptHost {
     ScriptHost::for_cluster(options(memory(&[("cluster.js", &format!("{INIT}{source}"))])))
 }
 
-/// The error message for a configure() that consists of these statements. They begin in line 3.
+/// The error message for a configure() that consists of these statements. The statements begin in line 3 of the script.
 fn configure_fails(statements: &str) -> String {
     let source = format!("export async function configure(cluster) {{\n  {statements}\n}}");
     smol::block_on(host(&source).configure(&Session::default())).expect_err(statements).in_words()
@@ -268,7 +269,8 @@ fn registered_functions_are_found_again_after_the_executor_has_ended() {
 
 #[test]
 fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
-    // configure() calls every() only if the cluster has no leader. So it registers different functions when it runs with the second host.
+    // configure() calls every() only if the cluster has no leader. Only the session `second` reports a leader, so configure() registers
+    // different functions with that session.
     let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
     let (first, second) = (Session::default(), Session { leader: Some("n1"), ..Session::default() });
     smol::block_on(async {

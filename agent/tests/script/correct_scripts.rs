@@ -1,4 +1,4 @@
-//! Correct scripts in the real executor process.
+//! Tests correct scripts in the real executor, which is the child process that runs JavaScript.
 
 use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 
@@ -118,7 +118,7 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
         export function bootstrap(cluster) { return [cluster.name, ++calls]; }
     "#;
     let mut options = options(memory(&[("client.js", source)]));
-    // Long enough for calls that follow each other at once, also on a busy machine.
+    // The idle limit must be long enough that the executor does not exit between two consecutive calls, even on a busy machine.
     options.limits.idle = Duration::from_millis(1000);
     let session = Session::default();
     smol::block_on(async {
@@ -130,7 +130,7 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
         let pid = host.pid().expect("the process runs");
         host.gone().await;
         assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "the idle executor must have ended");
-        // A new executor evaluates the module again, so its variables have their first values.
+        // A new executor evaluates the module again, so the module's variables have their initial values.
         assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
         // The executor ends again because it is idle. This time the host notices only at the next call.
         wait_until(|| host.pid().is_none_or(is_dead));

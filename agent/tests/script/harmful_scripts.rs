@@ -12,7 +12,7 @@ fn impatient() -> Limits {
     Limits { busy: Duration::from_millis(700), ..Limits::default() }
 }
 
-/// Limits with much CPU time, so that a script reaches the memory limit first, also on a slow machine.
+/// Limits that allow a lot of CPU time, so that a script reaches the memory limit first, even on a slow machine.
 fn patient() -> Limits {
     Limits { busy: Duration::from_secs(600), total: Duration::from_secs(600), ..Limits::default() }
 }
@@ -110,7 +110,7 @@ fn ten_thousand_lines_a_second_become_two_hundred_and_a_count() {
         .sum();
     let shown = lines.iter().filter(|line| line.starts_with("log: line ")).count();
     assert_eq!(shown as u64 + dropped, 10_000);
-    // Each second that began allows 200 lines. How many seconds there are depends on the machine.
+    // The script may print 200 lines in each full or partial second. The script's running time depends on the machine.
     let most = 200 * (began.elapsed().as_secs() as usize + 1);
     assert!((200..=most).contains(&shown), "{shown} of at most {most}");
 }

@@ -157,7 +157,7 @@ fn run_gives_output_and_status_within_its_bounds() {
         ("await run('/none/such');", Err("Error: cannot run `/none/such`: No such file or directory (os error 2)\n    at bootstrap")),
         ("await run('true', 'all');", Err("TypeError: run()'s arguments must be a list of strings, not \"all\"")),
         ("await run('true', [], { shell: true });", Err("TypeError: run() has no option `shell` (it knows stdin, timeout, cwd)")),
-        // The script's address space is limited, the program's is not. When memory runs out, the kernel kills the program first.
+        // The limit on the script's address space does not apply to the program. When memory runs out, the kernel kills the program first.
         ("return (await run('sh', ['-c', 'ulimit -v; cat /proc/self/oom_score_adj'])).stdout;", Ok(json!("unlimited\n1000\n"))),
         // Programs do not inherit the executor's socket.
         ("return (await run('ls', ['/proc/self/fd'])).stdout;", Ok(json!("0\n1\n2\n3\n"))),

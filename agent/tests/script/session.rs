@@ -1,4 +1,4 @@
-//! The host that scripts talk to in these tests, and helpers to run scripts.
+//! A fake host that answers the calls of scripts in these tests, and helpers that run scripts.
 
 use std::{
     cell::RefCell,

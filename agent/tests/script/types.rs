@@ -7,7 +7,8 @@ use serde_json::Value;
 
 const TYPES: &str = include_str!("../../../docs/disco.d.ts");
 
-/// Names that exist only to give a clear error (see cluster.rs and mistakes.rs). The types do not declare them.
+/// Names that exist only so that a script that uses them gets a clear error (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
+/// these names.
 const REFUSED: [&str; 2] = ["Cluster.link", "FileStorage"];
 
 const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
@@ -56,7 +57,7 @@ fn bound() -> BTreeSet<String> {
     serde_json::from_str(&list).expect("a list of names")
 }
 
-/// The same names, as the types declare them.
+/// The names that `disco.d.ts` declares, in the same form as the result of `bound`.
 fn declared() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut inside: Option<String> = None;

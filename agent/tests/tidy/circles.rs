@@ -1,7 +1,8 @@
-//! Finds modules that import each other in a circle.
+//! Finds import cycles ("circles") between modules.
 //!
-//! The search compares the modules that are in the same folder. A folder counts as one module with everything in it, so folders cannot
-//! import each other either. The folder's own file (`mod.rs`) and the modules in the folder may import each other: that is no circle.
+//! The search compares the modules that are in the same folder. A folder counts as one module with everything in it, so two folders that
+//! import each other are a circle, too. The folder's own file (`mod.rs`) and the modules in the folder may import each other: this is not
+//! reported as a circle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -19,9 +20,10 @@ pub struct Modules(BTreeMap<Path, Module>);
 
 #[derive(Default)]
 struct Module {
-    /// The names of the module's items. Also contains the names of methods, which no path from outside begins with.
+    /// The names of the module's items. The set also contains the names of methods. That is harmless, because a path in another module
+    /// never begins with a method's name.
     items: BTreeSet<String>,
-    /// The names that its `use` lines bring in, and what they mean.
+    /// Maps each name that the module's `use` lines import to the imported path.
     imports: BTreeMap<String, Path>,
     /// The modules from which `use module::*` brings in all names.
     globs: BTreeSet<Path>,
@@ -29,7 +31,8 @@ struct Module {
     uses: BTreeSet<Path>,
 }
 
-/// For each module, the modules beside it that it uses, each with an example: `drivers/peers uses crate::drivers::api::logs`.
+/// Maps each module to the sibling modules that it uses. Each dependency has one example, such as
+/// `drivers/peers uses crate::drivers::api::logs`.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Modules {
@@ -74,7 +77,8 @@ impl Modules {
         let mut found = Vec::new();
         for (folder, graph) in self.graphs() {
             for start in graph.keys() {
-                // The search finds a circle once for each of its members, so report only one of these results.
+                // The search finds a circle once for each of its members, so report only the result that starts at the member with the
+                // smallest name.
                 let Some(circle) = circle(&graph, start).filter(|circle| circle.iter().min() == Some(&start)) else { continue };
                 let after = circle.iter().cycle().skip(1);
                 let lines: Vec<&str> = circle.iter().zip(after).map(|(from, to)| graph[*from][*to].as_str()).collect();
@@ -84,7 +88,7 @@ impl Modules {
         found
     }
 
-    /// For each folder, which of its parts use which others.
+    /// Returns one graph for each folder, with the dependencies between the modules in that folder.
     fn graphs(&self) -> BTreeMap<Path, Graph> {
         let mut graphs: BTreeMap<Path, Graph> = BTreeMap::new();
         for (from, module) in &self.0 {
@@ -101,7 +105,8 @@ impl Modules {
         graphs
     }
 
-    /// The module that defines `path`, as the module `from` names it. `None` if that is in another crate.
+    /// Returns the module that defines `path`, where `path` is written in the module `from`. Returns `None` if the definition is in another
+    /// crate.
     fn resolve(&self, from: &[String], path: &[String], exports: usize) -> Option<Path> {
         let mut at = from.to_vec();
         let mut names = path;
@@ -147,7 +152,7 @@ impl Modules {
 }
 
 impl Module {
-    /// `name`: what the `use` line calls it, or `*` for all names of a module.
+    /// Records an import of `path`. `name` is the name under which the `use` line imports the path, or `*` for a glob import.
     fn import(&mut self, name: String, mut path: Path) {
         if name == "*" {
             path.pop();

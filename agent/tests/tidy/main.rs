@@ -1,7 +1,7 @@
-//! Checks the rules for this repository's source code that a program can check.
+//! Checks this repository's coding rules, as far as a program can check them.
 //!
-//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the code map.
-//! Each test lists everything that breaks its rule, so that one run shows all of it.
+//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the code map. Each test
+//! lists everything that breaks its rule, so that one run shows all violations.
 
 mod circles;
 
@@ -18,7 +18,7 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Maximum number of lines in a file. A longer file has more than one purpose and should be split.
 const LINES_MAX: usize = 500;
 
-/// One source file, its path relative to the top.
+/// One source file. Its path is relative to the root of the repository.
 struct Source {
     path: String,
     text: String,
@@ -28,7 +28,8 @@ impl Source {
     /// Lines of code with their numbers. Leaves out comments, and the tests at the end of a file.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines: Vec<&str> = self.text.lines().collect();
-        // `#[cfg(test)] mod tests;`, which names a file with tests, may stand above the code. Such a line is not the end of the code.
+        // The code ends at an inline test module. It does not end at `#[cfg(test)] mod tests;`, because that line only names a file with
+        // tests and may appear above the code.
         let is_end = |two: &[&str]| two[0].starts_with("#[cfg(test)]") && two[1].ends_with('{');
         let end = lines.windows(2).position(is_end).unwrap_or(lines.len());
         lines.into_iter().take(end).enumerate().map(|(index, line)| (index + 1, without_comment(line)))
@@ -44,11 +45,12 @@ impl Source {
 }
 
 fn without_comment(line: &str) -> &str {
-    // A `//` in a string belongs to an address (`https://`). No rule applies to the text after it.
+    // This also cuts a line at a `//` inside a string. That is harmless: such a string is a URL (`https://`), and no rule applies to the
+    // rest of a URL.
     line.find("//").map_or(line, |at| &line[..at])
 }
 
-/// Leaves out string literals: names in other formats and protocols may be like ours.
+/// Leaves out string literals, because a string may contain a name from another format or protocol that equals a banned Rust name.
 fn without_texts(line: &str) -> String {
     line.split('"').step_by(2).collect::<Vec<_>>().join("\"\"")
 }
@@ -93,7 +95,7 @@ fn has_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// Lines of code in `folders`, but not in `except`, that contain one of `words`.
+/// Returns the lines of code that contain one of `words`. Searches the files in `folders`, and skips the files in `except`.
 fn uses(folders: &[&str], except: &[&str], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources() {
@@ -207,7 +209,7 @@ fn each_library_is_used_in_one_place() {
 fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
     let mut broken = Vec::new();
     for source in sources() {
-        // This file has to contain the word.
+        // Skip this file, because it has to contain the keyword that the test searches for.
         if source.path == "agent/tests/tidy/main.rs" {
             continue;
         }
@@ -294,7 +296,7 @@ fn scripts_run_and_end_only_what_they_started() {
     let mut broken = Vec::new();
     let mut files = Vec::new();
     let is_script = |path: &Path| path.extension().is_none() || path.extension().is_some_and(|is| is == "sh");
-    // The folders in `scripts/images/` are file trees of images.
+    // The folders in `scripts/images/` are the file trees of container images, so the test skips them.
     let in_image = |path: &Path| path.strip_prefix(Path::new(ROOT).join("scripts/images")).is_ok_and(|path| path.components().count() > 1);
     collect(&Path::new(ROOT).join("scripts"), &mut |path| is_script(path) && !in_image(path), &mut files);
     files.push(Path::new(ROOT).join(".ci/run"));

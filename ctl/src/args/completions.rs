@@ -1,5 +1,5 @@
-//! Makes completion scripts for shells from the command table. They complete commands, flags, the values of flags that allow only some
-//! values, and the cluster's names of services, nodes and the like.
+//! Makes completion scripts for shells from the command table. The scripts complete commands, flags, and flag values that come from a fixed
+//! list. They also complete the names of the cluster's services, nodes and other objects.
 
 use super::table::{self, Shell, Spec};
 use std::collections::BTreeMap;
@@ -46,7 +46,7 @@ fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     }
 }
 
-/// The operands that may follow a command, if it allows only some words.
+/// Returns the allowed operands of a command if they come from a fixed list. Otherwise the result is empty.
 fn operands(spec: &Spec) -> &'static [&'static str] {
     if spec.words == ["completions"] { &["bash", "zsh", "fish"] } else { &[] }
 }

@@ -1,4 +1,4 @@
-//! The type of a row in the command table, and the operands and flags that the parser of a command gets.
+//! The type of a row in the command table, and the parsed operands and flags that each command's `parse` function receives.
 
 use crate::terminal::message::Failure;
 use std::collections::BTreeMap;

@@ -1,7 +1,7 @@
 //! One line of JSON that gives a folder access to a running cluster. It contains everything that the folder needs in its `.disco/`.
 //!
-//! `disco ca issue -` prints this line, and `disco connect` reads it. It contains a key that was made only for this line, so it is as
-//! secret as a password. `disco ca revoke` can revoke this key without affecting any other.
+//! `disco ca issue -` prints this line, and `disco connect` reads it. The line contains a private key, so the line is as secret as a
+//! password. The key was made only for this line, so `disco ca revoke` can revoke it without affecting any other key.
 
 use crate::cluster::certificate;
 use crate::folder::context::{ClusterFile, Context, Identity, JOURNAL};
@@ -76,7 +76,7 @@ impl Access {
         context.make_disco()?;
         context.write_identity(&self.identity())?;
         context.write_addresses(&self.addresses)?;
-        // Write `cluster.json` last: a folder that has this file must have all others, too.
+        // Write `cluster.json` last, because a folder that has this file must have all the other files, too.
         context.write_cluster(&self.cluster)
     }
 

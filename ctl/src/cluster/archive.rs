@@ -52,7 +52,7 @@ impl Archive {
         }
     }
 
-    /// Waits for the first bytes: `docker save` may take long before it writes any. `None`: there are none.
+    /// Waits for the first bytes of the archive, which `docker save` may take a long time to write. Returns `None` if the archive is empty.
     ///
     /// # Errors
     /// As read(2).
@@ -133,8 +133,8 @@ impl Archive {
             piece = Vec::with_capacity(PIECE);
             match (&mut self.from).take(PIECE as u64).read_to_end(&mut piece) {
                 Ok(_) => {}
-                // Send `pieces`, too: as long as it exists, the request stays open. If the request ended here, the archive would seem
-                // complete.
+                // Pass the sender `pieces` along with the error, because dropping the sender would end the request. If the request ended
+                // here, the archive would seem complete.
                 Err(error) => return drop(failed.send_blocking((error, pieces))),
             }
         }

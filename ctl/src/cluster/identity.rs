@@ -1,5 +1,5 @@
-//! The administrator's certificate of a folder. The first one comes from a node's `control.sock`, or from `disco ca issue` in another
-//! folder. Later commands renew the certificate when this is due.
+//! The administrator's certificate of a folder. The folder's first certificate comes from a node's `control.sock`, or from `disco ca issue`
+//! in another folder. Later commands renew the certificate when this is due.
 
 use crate::cluster::certificate::{authorities, trust, unusable};
 use crate::cluster::client::Client;
@@ -35,8 +35,8 @@ pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
     pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
 }
 
-/// Gets a certificate for this folder's key from the node that `client` asks, and the addresses of the managers. If the folder has no key,
-/// this function creates one first. `name`: the name for the list of administrators, if the key is not on that list yet.
+/// Asks a node for a certificate for this folder's key. Returns the certificate and the addresses of the managers. If the folder has no
+/// key, this function creates a key first. `name`: the name for the list of administrators, if the key is not on that list yet.
 ///
 /// # Errors
 /// The node does not issue a certificate, or the node and this folder belong to different clusters.
@@ -80,18 +80,18 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate in three cases: after half of its lifetime, if it is older than the list of administrators, and if a
-/// new CA replaces the old one (`change`) or has replaced it. From the moment when the new CA signs certificates until the cluster drops
-/// the old CA, the folder trusts both.
+/// Renews this folder's certificate if that is due. Renewal is due after half of the certificate's lifetime, or if the certificate was
+/// issued before the cluster kept a list of administrators. Renewal is also due while a new CA replaces the old CA (`change`), and after
+/// that replacement. The folder trusts both CAs from the time the new CA starts signing until the cluster drops the old CA.
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
     let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
-    // A certificate that may only apply one project cannot be renewed. People replace it with a new line of `disco ca issue --deploy`.
+    // A certificate that is limited to one project cannot be renewed. The user must get a new certificate with `disco ca issue --deploy`.
     if trust.identity().is_some_and(|own| matches!(own.subject, pki::Subject::Deploy(..))) {
         return Ok(());
     }
-    // Renew after half of the lifetime, not after two thirds as nodes do, because a person may leave a folder unused for months. This way,
-    // the certificate is still valid half a year after the last use.
+    // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the folder may stay unused for months. This
+    // way, the certificate is still valid half a year after the last use.
     let half = |own: &pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
     let is_old = trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
     let certificates = trust.certificate_status();
@@ -104,8 +104,7 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
 
 /// Gets a new certificate for this folder from a manager that it trusts.
 ///
-/// # Errors
-/// The manager does not issue a certificate, or it names none of the CAs that this folder trusts.
+/// # Errors The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.
 pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure> {
     let before = context.identity()?;
     let (mut identity, _) = issue(context, client, &own_name()).await?;
@@ -123,9 +122,10 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
     context.write_identity(&identity)
 }
 
-/// Whether the certificate is older than the list of administrators. Releases that keep this list use the id of the key as the subject of
-/// each new certificate. Nodes of an earlier release still issue certificates with other subjects. In that case `disco` tries again after
-/// an hour, not with each command.
+/// Whether the certificate was issued before the cluster kept a list of administrators. The subject shows this: releases that keep the list
+/// use the key's id as the subject, and earlier releases use other subjects. A node of an earlier release would answer each renewal with
+/// another unlisted certificate. So this function returns false during a certificate's first hour, and `disco` does not renew with every
+/// command.
 fn is_unlisted(own: &pki::Identity) -> bool {
     let of_its_key = pki::Subject::Admin(pki::admin_id(&own.public_key).to_string());
     own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS

@@ -1,7 +1,8 @@
 //! Sends the local files and folders that cluster.js mounts into containers: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! The cluster says which paths it wants. `disco` packs them once per command, and adds a list of their digests to the modules. So
-//! `disco plan` shows a changed file without sending it, and `disco apply` sends only what the cluster lacks.
+//! The cluster says which paths it wants. `disco` packs them once per command, and adds a list of their digests to the modules (cluster.js
+//! and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends only what the
+//! cluster lacks.
 
 use super::archive::Archive;
 use super::client::Client;

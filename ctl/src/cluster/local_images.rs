@@ -1,7 +1,8 @@
-//! Images that cluster.js takes from files and folders beside it: `image: "./app.tar"` and `build: "."`.
+//! Sends the images that come from files or folders in the project folder, which cluster.js names like this: `image: "./app.tar"` and
+//! `build: "."`.
 //!
 //! Before `disco apply` sends the modules, it sends these images. Docker, Podman or Buildah on this machine builds the image of a folder.
-//! An image that has not changed is not sent again: `.disco/images` says what each image in the cluster was made of.
+//! The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
 
 use super::archive::Archive;
 use super::client::Client;
@@ -26,7 +27,7 @@ const SENT: &str = "images";
 const BUILDERS: [(&str, &[&str], &str); 3] =
     [("docker", &["save"], ""), ("podman", &["save"], ""), ("buildah", &["push", "-q"], "docker-archive:/dev/stdout")];
 
-/// What an image in the cluster was made of.
+/// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
     /// The SHA-256 of the file, or the id that the builder gave to the image.

@@ -1,5 +1,5 @@
-//! Sets the number of nodes and waits until the cluster has that many. The number is replicated first; then the leader starts or terminates
-//! instances.
+//! Sets the number of nodes and waits until the cluster has that many. The cluster first commits the new number to its log; then the leader
+//! starts or terminates instances.
 
 use super::client::{CallError, Client};
 use super::rollout::STILL_MAX;
@@ -8,8 +8,8 @@ use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
-/// How long to wait for the right number of voters when all nodes are ready. The cluster may never reach this number: some nodes may only
-/// be workers, which do not vote.
+/// How long to wait for the right number of voters when all nodes are ready. The wait needs a limit because the cluster may never reach
+/// this number: some nodes are only allowed to be workers, and workers do not vote.
 const VOTES_MAX: Duration = Duration::from_secs(15);
 
 pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, CallError> {
@@ -38,8 +38,8 @@ impl NotReady {
 }
 
 /// Waits until `nodes` nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most [`VOTES_MAX`] for the
-/// right number of voters. Calls `tell` after each change. Call this only after [`set`] has returned: from then on, the leader reports this
-/// number of nodes or a newer one.
+/// right number of voters. Calls `tell` after each change. Call this only after [`set`] has returned. Before that, the leader may still
+/// report the old number of nodes, which would look like a change by another client.
 ///
 /// # Errors
 /// There was no progress for two minutes, no node answers, or the cluster was scaled to another number.
@@ -87,7 +87,7 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
     }
 }
 
-/// Whether a person wants the instance of this node stopped.
+/// Whether an administrator has stopped the instance of this node on purpose.
 fn rests(status: &v1::Status, node: &v1::Node) -> bool {
     status.instances.iter().any(|i| i.node == node.id && i.desired == "stopped")
 }
@@ -101,11 +101,11 @@ pub fn is_whole(status: &v1::Status) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
     ready: u32,
-    /// Nodes that are not ready because a person wants their instance stopped. The wait counts them like ready ones.
+    /// Nodes that are not ready because an administrator has stopped their instances. The wait treats these nodes as ready.
     resting: u32,
-    /// Instances that shall not be terminated.
+    /// Instances that the cluster wants to keep.
     machines: u32,
-    /// Instances that shall be terminated and still exist.
+    /// Instances that the cluster wants to terminate, but that still exist.
     ending: u32,
     voters: u32,
 }
@@ -135,7 +135,8 @@ impl Progress {
         self.machines.saturating_sub(nodes).max(self.ending)
     }
 
-    /// The number of voters is always odd: of two nodes, one is a voter and the other one a learner.
+    /// Whether the cluster has the expected number of voters. That number is always odd. For example, a cluster of two nodes has one voter
+    /// and one learner.
     fn votes_as_wanted(&self, managers: u32) -> bool {
         let most = (self.ready + self.resting).min(managers).max(1);
         self.voters == most - (1 - most % 2)

@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 
 /// If there is no progress for this long, the wait ends with an error. The cluster continues by itself.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
-/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps: a person has to free
-/// resources or add a node.
+/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps, because an administrator has
+/// to free resources or add a node.
 const UNPLACED_MAX: Duration = Duration::from_secs(5);
-/// How long the leader may take to load new modules. It may be busy with other hooks. If the leader changes, the new leader loads the
-/// modules from the beginning.
+/// How long the leader may take to load new modules. The limit is long because the leader may be busy with other hooks of cluster.js. If
+/// the leader changes, the new leader loads the modules from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
 /// An error names at most this many services, one per line.
 const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
-/// The state of a project's script. Nodes of an older release report only the first project's.
+/// Returns the state of a project's script. Nodes of an older release report this state only for the first project.
 pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
     let first = || v1::Project {
         version: status.script_version,
@@ -113,7 +113,8 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
     }
 }
 
-/// Why services with tasks on this node have no room on other nodes. Problems of other services do not affect the drain.
+/// Returns the reasons why the services with tasks on this node cannot place tasks on other nodes. Problems of other services do not affect
+/// the drain.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
     let on_node = status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
     on_node.flat_map(|s| s.unplaced.iter().map(|why| format!("{}: {why}", s.name))).collect()
@@ -128,8 +129,8 @@ fn unanswered(error: CallError) -> Failure {
 struct Reported {
     /// The last line about each service.
     lines: BTreeMap<String, String>,
-    /// The version of each service when the wait began. If the version changes later, the wait for this service has failed: a person or a
-    /// rollback has replaced the version.
+    /// The version of each service when the wait began. If the version changes later, another client or a rollback has replaced the awaited
+    /// version, and the wait for this service fails.
     versions: BTreeMap<String, u64>,
     moved: Option<Instant>,
 }
@@ -173,7 +174,7 @@ impl Reported {
         let limit = if late.iter().all(|(service, _)| !service.unplaced.is_empty() && !is_ending(service)) {
             UNPLACED_MAX
         } else if late.iter().any(|(service, _)| service.roll == "going") {
-            // The cluster ends an update that takes longer than its `deadline`.
+            // No limit is needed here, because the cluster itself stops an update that takes longer than the update's `deadline`.
             Duration::MAX
         } else {
             STILL_MAX
@@ -212,7 +213,8 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     Some(all.hint("`disco service inspect` and `disco logs` show the details of each"))
 }
 
-/// Why a service will not run the version that this wait is for: its update stopped, or another version replaced it.
+/// Returns a failure if the service will never run the awaited version `first`. That happens if the update has stopped, or if another
+/// version has replaced `first`.
 fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Failure> {
     let name = &service.name;
     if service.version != first {
@@ -268,7 +270,7 @@ impl Progress {
     }
 
     fn is_settled(&self, service: &v1::Service) -> bool {
-        // Runs of a schedule begin and end by themselves, so do not wait for them.
+        // The tasks of a scheduled service start and end at their own times, so do not wait for them.
         let runs = self.new == service.desired && self.old == 0 && self.ending == 0;
         service.roll == "done" && (runs || !service.schedule.is_empty())
     }

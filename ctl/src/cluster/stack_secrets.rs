@@ -6,8 +6,8 @@ use crate::terminal::message::Failure;
 use agent::model::project::Project;
 use proto::v1::{self, project_write::Change};
 
-/// Always sets all secrets of the modules, because a secret cannot be read back for comparison. Setting the same value again changes
-/// nothing in the cluster.
+/// Sets all secrets in `modules`, even unchanged ones, because a secret cannot be read back for comparison. Setting the same value again
+/// changes nothing in the cluster.
 ///
 /// # Errors
 /// The cluster does not accept a secret: it is too long, or there are too many.

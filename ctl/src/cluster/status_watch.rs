@@ -1,8 +1,8 @@
 //! The cluster's status, for commands that wait for something. A node sends the status after each change.
 //!
-//! Each wait begins with an ordinary read of the status. Another such read follows whenever a stream ends. So the time limits, the errors
-//! and the choice of the node are the same as for other requests. No change is lost in between, because each stream begins with the current
-//! status.
+//! Each wait begins with an ordinary read of the status. After that read, the changes arrive on a stream. Whenever a stream ends, another
+//! ordinary read follows. Because of these reads, the time limits, the errors and the choice of the node are the same as for other
+//! requests. No change is lost between a read and the next stream, because each stream begins with the current status.
 
 use super::client::{CallError, Client};
 use proto::v1::{self, read_reply, read_request};
@@ -15,8 +15,8 @@ pub const QUIET: Duration = Duration::from_millis(250);
 /// After this time without a new status, an ordinary read finds out whether the cluster still answers. The stream alone cannot show this: a
 /// node that hangs or has lost the leader is as silent as a node without changes.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// A node refuses a new stream if it already serves its maximum number of streams. In that case, `disco` polls the status at about this
-/// interval.
+/// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
+/// `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]

@@ -15,9 +15,9 @@ pub struct Watcher {
     stream: Option<Streaming<v1::ReadReply>>,
     /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
     answered: bool,
-    /// The time of the first stream end or stream failure since the last answer.
+    /// When a stream first ended or failed after the last answer.
     refused_since: Option<Instant>,
-    /// The last printed reason why no node answers: it is printed again only if it changes.
+    /// The reason that was last printed when no node answered. The watcher prints a reason only if it differs from this text.
     told: String,
 }
 
@@ -38,8 +38,9 @@ impl Watcher {
         (self.query, self.stream) = (query, None);
     }
 
-    /// Waits for the next answer. After a change of node, the first answer may be the same as the last one. Dropping the future
-    /// loses no answer. If no node answers any more after the first answer, this prints the reason to stderr and continues.
+    /// Waits for the next answer. After the watcher switches to another node, it may return the previous answer again. Dropping the future
+    /// loses no answer. If all nodes stop answering after the first answer has arrived, this function prints the reason to stderr and keeps
+    /// trying.
     ///
     /// # Errors
     /// The request was refused, or no node has answered within the client's time limit.

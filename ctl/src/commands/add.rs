@@ -1,4 +1,5 @@
-//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: a project folder whose cluster.js declares the services of a Compose file.
+//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to the cluster.js of an existing or a new
+//! project folder.
 
 use super::init;
 use crate::args::Global;
@@ -81,8 +82,7 @@ impl Addition {
         let stack = modules::stack(context, &file)?;
         stack.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        // The name must not be in use in cluster.js, and must be neither a reserved word of JavaScript nor a name that scripts get from
-        // Disco.
+        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.
         if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
             name = format!("stack_{name}");
         }
@@ -131,8 +131,8 @@ fn is_free(name: &str) -> bool {
     !WORDS.contains(&name)
 }
 
-/// The path of a Compose file inside the project folder. A relative `file` is looked up in the current folder first, then in the project
-/// folder.
+/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
+/// the project folder.
 fn inside(context: &Context, file: &str) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
     let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;

@@ -21,7 +21,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     let mut admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     let keeps_list = admins.unlisted_until_ms != u64::MAX;
     if own.as_ref().is_some_and(|key| keeps_list && !stale && admins.listed.iter().all(|admin| admin.key != *key)) {
-        // This folder's certificate is older than the list of administrators. Renewing it adds the folder to the list.
+        // This folder's certificate was issued before the cluster kept a list of administrators. Renewing it adds the folder to the list.
         identity::renew(&session.context, &mut session.client).await?;
         admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     }
@@ -60,7 +60,7 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
     let known = session.client.addresses();
-    // Write `cluster.json` last: a folder that has it counts as complete.
+    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the other files, too.
     other.write_identity(&identity)?;
     other.write_addresses(if session.context.socket.is_some() { &addresses } else { &known })?;
     if other.cluster()?.is_none() {
@@ -83,7 +83,8 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     Ok(Exit::Done)
 }
 
-/// Revokes an administrator. Asks for confirmation first if this is the last administrator or the folder that runs the command.
+/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if the current folder uses that
+/// administrator's certificate.
 pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let shown = plain(&name);
     let what = format!("cannot revoke `{shown}`");

@@ -117,7 +117,8 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
             false => difference::lines(&reply.changes, Paint::stderr()).trim_end().to_owned(),
         });
     } else {
-        // Print only a warning: a person who rolls back already has a problem, and must be able to roll back even if there is no plan.
+        // The plan has failed, but print only a warning. A user who rolls back already has a problem, and must be able to roll back without
+        // a plan.
         session.out.say(format!("warning: cannot find out what would change: {}", crate::terminal::text::plain(&reply.error)));
     }
     let question = format!("Return to the modules from before version {}?", before);
@@ -128,7 +129,7 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;
     let document = serde_json::json!({ "index": written.index, "changes": reply.changes.iter().map(json::planned).collect::<Vec<_>>() });
     if !wait {
-        // After an error, the plan does not know the ports.
+        // A failed plan has no list of open ports, so leave the ports unchanged in that case.
         if reply.error.is_empty() {
             provider::change_ports(&session.context, session.out, reply.open_ports.as_ref());
         }

@@ -44,7 +44,8 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
             }
             continue;
         }
-        // The copy may be ready before this process has seen that it was due.
+        // The copy may have finished before this process saw it in progress. Then `waits_for` is `None`, so use the most recently changed
+        // repository.
         let done = copies.iter().filter(|copies| waits_for.is_none_or(|number| copies.repository == number)).max_by_key(|c| c.changed_ms);
         let done = done.ok_or_else(|| Failure::negative(what.as_str()).because("the volume was removed meanwhile"))?;
         if !done.problem.is_empty() {
@@ -73,8 +74,8 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         Failure::negative(what.as_str()).because("it has no copies").hint(format!("`disco volume backup {}` makes one", volume.name))
     })?;
     let until = all.iter().filter(|copy| target.at_ms.is_none_or(|at_ms| copy.at_ms <= at_ms));
-    // Prefer a copy in a bucket or on a live node, unless the user names a time. In that case, falling back to a much older copy on another
-    // node would be a surprise.
+    // Without a requested time, prefer a copy that is reachable: in a bucket or on a live node. With a requested time, take the last copy
+    // up to that time even if it is unreachable, because the user would not expect a much older copy from another node.
     let copy = until.max_by_key(|copy| (target.at_ms.is_some() || copy.place.node.is_empty() || is_alive(&copy.place.node), copy.at_ms));
     let copy = copy.ok_or_else(|| {
         let why = format!("it has no copy from that time or before: the oldest one is {} old", age(now_ms(), oldest.at_ms));
@@ -88,7 +89,8 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let node = match target.to {
         Some(to) => node_named(status, to)?,
         None => {
-            // A service needs all its volumes on one node, and one of its other volumes may already be restored.
+            // If the volume's node is down, prefer the node that has another volume of the same service. That volume may already be
+            // restored, and a service needs all its volumes on one node.
             let shared = status.volumes.iter().filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
             let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
             let mut nodes = [volume].into_iter().chain(shared).map(|volume| &volume.node).chain([&copies.node]).chain(ready);
@@ -114,7 +116,8 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     loop {
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
-        // If the copy has failed, the data is deleted at once.
+        // While its data arrives, the new volume is listed among the removed volumes, with a deletion time after its creation time. If the
+        // transfer fails, the cluster deletes the data at once, and this condition becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             continue;
         }

@@ -1,4 +1,4 @@
-//! `disco backup FILE`: writes the cluster's own backup. `disco restore` reads such a file with [`read`].
+//! `disco backup FILE`: writes an encrypted backup of the cluster's state. `disco restore` reads such a file with [`read`].
 //!
 //! Only this process derives a key from the passphrase. The cluster stores that key as a secret, and encrypts all later backups with it.
 
@@ -30,7 +30,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
     let passphrase = new_passphrase(session.out).await?;
     if let Some(earlier) = earlier {
-        // Never overwrite another cluster's backup: a person who has lost a cluster may type `backup` instead of `restore`.
+        // Never overwrite another cluster's backup: a user who has lost a cluster may type `backup` instead of `restore`.
         let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
         if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
             let failure =
@@ -50,7 +50,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
         let Some(piece) = piece.map_err(|status| failed(status.message()))? else { break };
         bytes.extend(piece.data);
     }
-    // An earlier backup is replaced only by one that can be restored.
+    // Decrypt and parse the new backup first, so that an unusable backup never replaces an earlier file.
     let content =
         key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or another person has set another passphrase"))?;
     let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
@@ -116,7 +116,7 @@ async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<(ClusterBackup, Vec<
     Ok((ClusterBackup::read(&content)?, content))
 }
 
-/// ``cluster `lab` with 2 services, 1 secret and 1 volume``
+/// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``
 pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
     let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_backup_key()).count(), "secret");
     let (services, volumes) = (counted(state.services.len(), "service"), counted(state.volumes().count(), "volume"));

@@ -2,8 +2,8 @@
 //! authority (CA) while everything keeps running.
 //!
 //! The replacement has several stages. The cluster reports when every node is ready for the next stage, and this command then starts that
-//! stage. This lets the command get a new certificate for its own folder before the old CA is dropped. After an interruption, run the
-//! command again: it continues at the same stage.
+//! stage. Because the command controls the stages, it can get a new certificate for its own folder before the old CA is dropped. After an
+//! interruption, run the command again: it continues at the same stage.
 
 use super::{admins, connect, session::ClusterSession};
 use crate::args::table::CaCommand;
@@ -27,7 +27,7 @@ const SLOW_MAX: Duration = Duration::from_secs(60);
 struct Wait {
     time_limit: Duration,
     force: bool,
-    /// Nodes that an earlier stage stopped waiting for. Later stages do not wait for them either.
+    /// The nodes that an earlier stage has skipped because of `--force`. Later stages do not wait for these nodes either.
     left_behind: Vec<String>,
 }
 

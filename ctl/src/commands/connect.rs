@@ -59,7 +59,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
         return Err(Failure::negative(CANNOT_ISSUE).because("the node that answered runs an older release; upgrade it first"));
     }
     let identity = issued(&reply, &key);
-    // With `--socket`, only the reply says where the nodes are. Otherwise use this folder's addresses, which are known to be reachable.
+    // With `--socket`, the folder's addresses are not in use, so take the nodes' addresses from the reply. Otherwise use this folder's
+    // addresses, which are known to be reachable.
     let (provider, addresses) = match &session.context.socket {
         Some(_) => (String::new(), reply.addresses),
         None => (session.context.cluster()?.map(|here| here.provider).unwrap_or_default(), session.client.addresses()),

@@ -59,7 +59,7 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, yes: bool) -> Res
     Ok(Exit::Done)
 }
 
-/// The nodes that `disco destroy` cannot end, one sentence for each.
+/// Returns one message for each node that `disco destroy` cannot shut down.
 fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<String>, Failure> {
     let (kind, mut left) = (project.kind()?, Vec::new());
     let may_run = |node: &&v1::Node| !["left", "lost"].contains(&node.state.as_str());
@@ -73,14 +73,14 @@ fn runs_on(project: &mut Project, status: Option<&v1::Status>) -> Result<Vec<Str
 
 /// Describes the data that will be deleted, for the confirmation question. The user must see the names of the volumes.
 fn all_data(status: &v1::Status) -> String {
-    // If the name begins with `/`, it is a node's own folder, which `disco destroy` does not delete.
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). `disco destroy` does not delete such folders.
     let volumes = status.volumes.iter().filter(|volume| !volume.name.starts_with('/'));
     let named: Vec<String> = volumes.map(|volume| volumes::sentence(volume, status)).collect();
     if named.is_empty() { "all data".into() } else { format!("all data: {}", named.join(", ")) }
 }
 
-/// Calls the hook `destroy(cluster)` of client.js, if there is one. This happens before `disco` ends any machine: if the hook fails, the
-/// next `disco destroy` can call it again.
+/// Calls the hook `destroy(cluster)` of client.js, if there is one. The hook runs before `disco` terminates any machine, so that the next
+/// `disco destroy` can call the hook again if it fails.
 async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
     if !Script::is_there(context) {
         return Ok(());

@@ -26,8 +26,7 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
 /// Converts the text that the leader prints to a JSON value. If JSON cannot express the value (a function, for example), the text is
 /// returned as a string.
 ///
-/// # Errors
-/// The value is so long that the leader has cut it.
+/// # Errors The value is so long that the leader has truncated it.
 pub fn to_json(printed: String) -> Result<Value, Failure> {
     match serde_json::from_str(&printed) {
         Ok(value) => Ok(value),

@@ -37,8 +37,8 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
     }
 }
 
-/// Prints the events after `last` that concern `project` or the whole cluster; without a `project`, all of them. Returns how
-/// many events the answer had.
+/// Prints the events after `last` that concern `project` or the whole cluster. If `project` is `None`, prints the events of all projects.
+/// Returns how many events the answer had.
 fn print(session: &ClusterSession, project: Option<&Project>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
     let read_reply::Result::Events(v1::Events { events }) = answer else { return Err(mismatched().failure(CANNOT)) };
     let is_meant = |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {

@@ -28,8 +28,8 @@ pub async fn run(session: ClusterSession, task: &str, command: Vec<String>, term
     attach(session, task, command, terminal, &what).await
 }
 
-/// Runs a program in the environment of a task, and connects it with this process. `terminal`: the program gets a terminal if `disco` has
-/// one. `what`: the first line of an error message.
+/// Runs a program in the environment of a task, and connects it with this process. `terminal`: the program gets a terminal if `disco`
+/// itself runs in a terminal. `what`: the first line of an error message.
 pub async fn attach(mut session: ClusterSession, task: String, command: Vec<String>, terminal: bool, what: &str) -> Result<Exit, Failure> {
     let terminal = raw::size().filter(|_| terminal).map(size);
     let kind = std::env::var("TERM").unwrap_or_else(|_| "xterm".into());
@@ -60,7 +60,7 @@ pub async fn attach(mut session: ClusterSession, task: String, command: Vec<Stri
     ended
 }
 
-/// Prints the output in this message. If the message says how the program ended, returns that instead.
+/// Prints the output in this message. If the message reports the end of the program, returns the exit status instead.
 fn print(output: Output) -> Result<Option<Exit>, Failure> {
     let printed = match output {
         Output::Out(data) => stdout().write_all(&data).and_then(|()| stdout().flush()),

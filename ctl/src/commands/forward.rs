@@ -1,6 +1,6 @@
 //! `disco forward SERVICE PORT[:LOCALPORT]`: makes a service's port available at 127.0.0.1 on this machine.
 //!
-//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled one does not block the others.
+//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled connection does not block the others.
 
 use super::{service::find, session::ClusterSession};
 use crate::cluster::client::Client;
@@ -45,7 +45,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
     let listener = listen(port, local).map_err(|failure| failure.inside(&cannot))?;
     let address = listener.get_ref().local_addr().map_err(|error| Failure::error(cannot.as_str()).because(error.to_string()))?;
     let forward = Arc::new(Forward { context: session.context, spawner: spawner.clone(), out: session.out, task, port });
-    // Find out now whether the port answers, not when the first program connects.
+    // Find out now whether the port answers, instead of failing later when the first local program connects.
     forward.open().await.map_err(|failure| failure.inside(&cannot))?;
     if session.out.json {
         session.out.line(&serde_json::json!({ "address": address.to_string(), "service": forward.task, "port": port }))?;
@@ -95,7 +95,8 @@ impl Forward {
         let mut reader = socket;
         let send = async {
             let mut data = vec![0; PIECE];
-            // A piece without data says that the program sends no more. The channel stays open until the task has sent everything, too.
+            // A message without data tells the task that the local program has finished sending. The channel stays open until the task has
+            // sent everything, too.
             while let Ok(bytes) = reader.read(&mut data).await {
                 let piece = v1::TunnelPiece { data: data[..bytes].to_vec(), ..Default::default() };
                 if to.send(piece).await.is_err() || bytes == 0 {

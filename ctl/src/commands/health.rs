@@ -1,4 +1,5 @@
-//! Serves `grpc.health.v1` for `disco metrics --health`. The empty name means the cluster; any other name means one of its services.
+//! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name asks about the whole cluster. A check
+//! with any other name asks about the cluster's service of that name.
 
 use super::session::ClusterSession;
 use super::status::healthy;
@@ -23,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 64;
 const REQUEST_BYTES_MAX: usize = 1024;
-/// How long a new connection may take for its first request, and the time between two pings.
+/// How long a new connection may take to send its first request. This is also the interval between keep-alive pings.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The newest status. `None`: no leader has answered.

@@ -1,6 +1,7 @@
 //! `disco volume import NAME FROM`: fills a new volume with a folder of this machine, or with a Docker volume.
 //!
-//! `tar` or Docker packs the data, and a node unpacks it. Neither `disco` nor the node keeps more than a few pieces in memory.
+//! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the node each keep only a few chunks in
+//! memory.
 
 use super::session::ClusterSession;
 use crate::render::volumes;
@@ -100,8 +101,8 @@ impl Packer {
         Packer::start(tar, None)
     }
 
-    /// `docker cp` can read the volumes of a container that never ran. So this creates a container with an empty image, and does not start
-    /// it.
+    /// `docker cp` can read the volumes of a container that never ran. So this function creates a container that has an empty image and
+    /// mounts the volume, and does not start the container.
     fn of_docker(volume: &str) -> Result<Packer, String> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;

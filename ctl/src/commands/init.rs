@@ -1,4 +1,5 @@
-//! `disco init`: writes the files of a new project folder. They are the examples in `scripts/examples/`, which the tests run.
+//! `disco init`: writes the files of a new project folder. The files are copies of the examples in `scripts/examples/`, which the tests
+//! run.
 
 use crate::args::Global;
 use crate::folder::context::Context;
@@ -105,8 +106,7 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
 
 /// Writes the files of a new project folder.
 ///
-/// # Errors
-/// One of them exists already. Then the folder stays as it is.
+/// # Errors One of the files exists already. Then the folder stays as it is.
 pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
     let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     if let Some(folder) = &global.dir {

@@ -58,8 +58,8 @@ async fn set(mut session: ClusterSession, key: String, value: Option<String>) ->
     session.changed(&reply, format!("key {key} is set"))
 }
 
-/// Reads at most one byte more than a value may have. If the input has this additional byte, the cluster refuses the value and names the
-/// limit.
+/// Reads a value from standard input, up to one byte more than the size limit. With this extra byte, an oversized value is not silently
+/// truncated: the cluster refuses the value and names the limit.
 fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let most = limits::VALUE_BYTES_MAX as u64 + 1;

@@ -1,9 +1,9 @@
 //! `disco logs SERVICE`: prints what the service's tasks write on all nodes, in chronological order. With `--requests`, it prints the
 //! requests of the service's visitors.
 //!
-//! The node that answers merges the lines of all nodes. With `-f`, the command continues if that node or another one fails. It then
-//! requests the last seconds again, and skips the lines that it has printed already. It recognises them by their positions in the task's
-//! log, which the node sends with each line.
+//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command continues after any node fails. The command
+//! then requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each
+//! line with its position in the task's log.
 
 use super::{service, session::ClusterSession};
 use crate::args::table::Logs;
@@ -28,7 +28,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
 
 fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsRequest {
-    // A task's number needs no project name before it, but a task's name does.
+    // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
     let full_name = |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
     v1::LogsRequest {
         service: project.full_name(&wanted.service),
@@ -74,7 +74,7 @@ pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Fail
     }
 }
 
-/// Whether the cluster knows the task that `request` names. If not, its log may still exist: nodes keep the log of a
+/// Whether the cluster knows the task that `request` names. The log of an unknown task may still exist, because nodes keep the log of a
 /// forgotten task for a while.
 ///
 /// # Errors
@@ -107,9 +107,9 @@ fn nothing_left(request: &v1::LogsRequest) -> Failure {
 
 /// Why a stream of log lines ended too early.
 enum StreamError {
-    /// The connection to the node that answers was lost.
+    /// The connection to the node that sends the stream was lost.
     ConnectionLost(String),
-    /// The node that answers cannot read another node's log.
+    /// The node that sends the stream cannot read another node's log.
     NodeUnreadable,
     Failed(Failure),
 }
@@ -204,8 +204,8 @@ fn for_terminal(text: &[u8]) -> Vec<u8> {
     text.trim_end_matches('\r').chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect::<String>().into_bytes()
 }
 
-/// How much of each task's log was printed, to skip lines that come a second time. For visitors' requests, the position is kept per node,
-/// not per task.
+/// Records how much of each task's log was printed, so that the command can skip lines that arrive a second time. For visitors' requests,
+/// the position is kept per node, not per task.
 #[derive(Default)]
 struct Seen {
     printed_to: BTreeMap<String, u64>,

@@ -1,5 +1,5 @@
 //! `disco __names KIND`: prints the names of the cluster's services, nodes or other objects, one per line. The completion scripts ask for
-//! them when a person presses Tab.
+//! them when the user presses Tab.
 
 use super::session::ClusterSession;
 use crate::cluster::client::TimeLimits;
@@ -8,7 +8,7 @@ use agent::model::project::Project;
 use proto::v1;
 use std::time::Duration;
 
-/// The time limit for the request. It is short, because the person cannot type before the shell has the answer.
+/// The time limit for the request. It is short, because the shell blocks the user's typing until the answer arrives.
 const PATIENCE: Duration = Duration::from_secs(1);
 
 pub async fn run(mut session: ClusterSession, kind: &str) -> Result<Exit, Failure> {
@@ -19,7 +19,7 @@ pub async fn run(mut session: ClusterSession, kind: &str) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// `kind`: as `completions::kind_of` returns it.
+/// Returns the names of all objects of one kind. `kind` is a result of `completions::kind_of`.
 fn names(status: &v1::Status, project: &Project, kind: &str) -> Vec<String> {
     let short = |name: &String| project.short_name(name).into_owned();
     let services = || status.services.iter().filter(|service| project.owns(&service.name));

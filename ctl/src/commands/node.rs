@@ -62,7 +62,7 @@ async fn drain(mut session: ClusterSession, wanted: &str, off: bool, wait: bool)
     session.changed(&reply, format!("node {} is drained: {ends}", node.name))
 }
 
-/// `disco node promote | demote`: a person decides whether the node is a manager.
+/// `disco node promote | demote`: makes the node a manager or a worker, overriding the cluster's own choice.
 async fn prefer(mut session: ClusterSession, wanted: &str, role: Role) -> Result<Exit, Failure> {
     let verb = if role == Role::Manager { "promote" } else { "demote" };
     let what = format!("cannot {verb} node `{wanted}`");
@@ -85,8 +85,8 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // Check now whether this node has the newest copy of a lost volume. The cluster would also refuse the removal, but only after the code
-    // below has deleted the node's own data.
+    // Refuse the removal if this node has the newest copy of a volume whose own node is lost. The cluster makes the same check, but that
+    // would be too late: by then, the code below would have deleted this node's volumes.
     let is_lost =
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);

@@ -17,7 +17,8 @@ use agent::model::project::Project;
 use proto::Spawner;
 use proto::v1;
 
-/// The sign of a change that happens later, and that `disco apply` does not make.
+/// In a plan, this sign marks a change that `disco apply` does not make, but that will happen later, such as a change of a service's Unix
+/// user.
 pub const LATER: &str = "!";
 
 /// Shows what `disco apply` would change or, before there is a cluster, what `disco bootstrap` would create.

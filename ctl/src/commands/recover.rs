@@ -1,11 +1,11 @@
 //! `disco recover`: lets the cluster continue after a majority of its managers was lost for good.
 //!
-//! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log continues
-//! alone.
+//! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log (the
+//! survivor) continues alone.
 //!
 //! Managers that do not answer may still run. If they formed a majority again later, there would be two clusters. So the provider must
-//! confirm that the instances of these managers are terminated, and also show that the survivor's instance runs. Otherwise the user must
-//! confirm that those managers are gone, by typing the cluster's name.
+//! confirm that the instances of these managers are terminated, and also show that the survivor's instance runs. If the provider cannot
+//! confirm both, the user must confirm that those managers are gone, by typing the cluster's name.
 
 use super::session::ClusterSession;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -31,7 +31,7 @@ const TIME_LIMITS: TimeLimits = TimeLimits { unreached: Duration::from_secs(2), 
 const CONSENT_BYTES_MAX: u64 = 256;
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option<String>) -> Result<Exit, Failure> {
-    // Hold the lock: no bootstrap may start instances meanwhile, and no second recovery may run.
+    // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
     let (mut found, mut silent) = (Vec::new(), Vec::new());
@@ -89,8 +89,8 @@ fn survivor_of(reply: &v1::RecoverReply) -> Survivor<String> {
     Survivor { node: reply.node.clone(), last_term: reply.last_term, last_index: reply.last_index, missing }
 }
 
-/// The folder's journal; `None` with `--socket` or in a folder that did not create the cluster. Before the recovery begins, this journal
-/// records which managers are given up.
+/// The folder's journal. Before the recovery begins, the command records there which managers it is going to remove. The journal is `None`
+/// with `--socket`, and in a folder that did not create the cluster.
 struct Note(Option<Journal>);
 
 impl Note {
@@ -126,7 +126,7 @@ fn clients(session: &ClusterSession, spawner: &Spawner) -> Result<(Vec<Client>, 
     Ok((clients, addresses))
 }
 
-/// A message for the person if the provider confirms that the instances of all lost managers are gone; otherwise `None`.
+/// Returns a message for the user if the provider confirms that the instances of all lost managers are gone; otherwise `None`.
 async fn confirmed_by_provider(
     session: &ClusterSession,
     client: &mut Client,

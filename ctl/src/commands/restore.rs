@@ -73,8 +73,8 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }
 
-/// Sends the images and files that cluster.js takes from this folder, because only the old managers had them. The cluster keeps the modules
-/// from the backup.
+/// Sends the images and files that cluster.js takes from this folder, because the backup does not contain them. Does not send cluster.js
+/// itself: the cluster keeps the script from the backup.
 async fn send_images(project: &mut Project) -> Result<(), Failure> {
     if !Modules::are_there(&project.context) {
         return Ok(());
@@ -88,12 +88,13 @@ fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
 }
 
-/// The volumes whose data is arriving from a copy. If a copy has failed, its data is deleted at once.
+/// The volumes whose data is arriving from a copy. Until the data is complete, the status lists them in `given_up_volumes`. The check of
+/// `deleted_ms` excludes failed transfers, whose data the cluster deletes at once.
 fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.given_up_volumes.iter().filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
 }
 
-/// Lets the cluster fill each volume from its newest copy, and waits until each has its data or has failed. Returns the last status.
+/// Lets the cluster fill each volume from its newest copy, and waits until each transfer has finished or failed. Returns the last status.
 async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {
@@ -140,9 +141,9 @@ fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v
 
 /// Data that the restored cluster does not have.
 struct Lack {
-    /// What it is, and what a person can do.
+    /// A message that names the missing data and says what the user can do.
     text: String,
-    /// The services that wait for it.
+    /// The services that wait for this data.
     services: Vec<String>,
 }
 

@@ -38,8 +38,9 @@ async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure>
     session.changed(&reply, format!("secret {name} is set"))
 }
 
-/// Reads at most two bytes more than a value may have. One byte is for a line end. The other makes an oversized value exceed the limit, so
-/// that the cluster refuses it and names the limit.
+/// Reads a value from standard input, up to two bytes more than the size limit. One extra byte leaves room for a final newline, which is
+/// removed. The second extra byte prevents silent truncation: an oversized value stays too long, so the cluster refuses it and names the
+/// limit.
 pub(super) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);

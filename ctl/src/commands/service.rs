@@ -107,7 +107,8 @@ async fn change(
     let progress = Progress::new(session.out);
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
-        // There is no such service: read the status to suggest the nearest name. Other requests do not need the status.
+        // There is no such service: read the status to suggest the nearest name. Only this error needs the status, so the status is not
+        // read before the write.
         Err(error) if error.is_not_found() => {
             known(&mut session, &name, cannot).await?;
             return Err(error.failure(cannot));
@@ -116,7 +117,8 @@ async fn change(
     };
     let status = match wait {
         true => Some(rollout::until_rolled(&mut session.client, &[name], |words| progress.line(words)).await?),
-        // The command has already succeeded, so ignore an error here. The status is read only for `remember`.
+        // The command has already succeeded, so ignore an error here. The status is read only so that `remember` can update the folder's
+        // files.
         false => session.client.status(false).await.ok(),
     };
     if let Some(status) = status {

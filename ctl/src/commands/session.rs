@@ -33,8 +33,8 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
-    /// The status, and how much memory and processor time the nodes use. People need the status most when there is no leader. So in that
-    /// case, this asks a node for its own copy, which may be out of date.
+    /// Returns the cluster's status, and how much memory and processor time the nodes use. Users need the status most when there is no
+    /// leader. So if the normal read fails, this function asks a node for its local copy of the status, which may be out of date.
     ///
     /// # Errors
     /// No node answers, or this folder has no access.
@@ -47,9 +47,9 @@ impl ClusterSession {
         Ok((status, self.client.usage().await?))
     }
 
-    /// Stores what later commands need from this status, and renews this folder's certificate if that is due. A folder whose commands never
-    /// call this loses its access when the certificate expires. Best effort: an error here is only a warning, because the command has its
-    /// answer.
+    /// Stores what later commands need from this status, and renews this folder's certificate if that is due. Commands must call this
+    /// function, or the folder loses its access when the certificate expires. An error here is only a warning, because the command's own
+    /// request has already succeeded.
     pub async fn remember(&mut self, status: &v1::Status) {
         if self.context.socket.is_some() {
             return;

@@ -45,7 +45,8 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, watch: bool, st
     Ok(if healthy(&status) { Exit::Done } else { Exit::No })
 }
 
-/// The addresses of the public services. Empty if the nodes do not report them: the command then shows the rest of the status.
+/// The addresses of the public services. If the nodes do not report the addresses, the result is empty, and the command still shows the
+/// rest of the status.
 async fn public(session: &mut ClusterSession, status: &v1::Status) -> Public {
     if !Public::is_needed(status) {
         return Public::default();
@@ -69,8 +70,8 @@ pub fn healthy(status: &v1::Status) -> bool {
     status.leader.is_some() && status.problems.is_empty() && status.instances.iter().all(as_wanted)
 }
 
-/// Prints each new status until a person interrupts the command. Redraws the screen on a terminal; in a file or pipe, one status follows
-/// the other.
+/// Prints each new status until the user interrupts the command. On a terminal, each status replaces the previous one. In a file or pipe,
+/// each status is appended.
 async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> Result<Exit, Failure> {
     let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
     let terminal = std::io::stdout().is_terminal() && !session.out.json;
@@ -119,7 +120,7 @@ impl Visitors {
             if !self.are_expected.load(Relaxed) {
                 continue;
             }
-            // Without an answer, the last figures stay.
+            // If the request fails, keep showing the previous numbers.
             let Ok(usage) = client.usage().await else { continue };
             let now = Counts::of(&usage);
             if let Some(before) = &before {
@@ -144,8 +145,8 @@ struct Shown<'a> {
 }
 
 impl Shown<'_> {
-    /// Waits for `news`, and redraws the terminal meanwhile. All redraws wait for the same request. If each redraw began a new request, the
-    /// client would never get past an address that does not answer.
+    /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running across redraws. If each redraw restarted
+    /// the request, an attempt at a silent address would never time out, and the client would never try the next address.
     async fn until<T>(&self, news: impl Future<Output = T>) -> Result<T, Failure> {
         let mut news = std::pin::pin!(news);
         loop {

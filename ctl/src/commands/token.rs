@@ -37,7 +37,8 @@ async fn create(mut session: ClusterSession, role: Role, ttl_ms: u64, uses: u32,
     Ok(Exit::Done)
 }
 
-/// For `--json`: the token, and the pass with which a machine can fetch `discod` from a manager before it joins.
+/// Builds the output for `--json`. It contains the token and a fetch pass. The fetch pass is a credential that lets a machine download
+/// `discod` from a manager before the machine joins.
 fn shown(created: &v1::TokenCreated) -> serde_json::Value {
     let pass = created.token.parse().map(|token: JoinToken| token.fetch_pass().to_string()).ok();
     serde_json::json!({ "id": created.id, "token": created.token, "fetch": pass })
@@ -77,7 +78,7 @@ async fn rotate(mut session: ClusterSession, id: String) -> Result<Exit, Failure
     let create = v1::TokenCreate { role: old.role.clone(), ttl_ms, uses: old.uses_left, labels: old.labels, any_labels: old.any_labels };
     let reply = session.client.write(write_request::Op::TokenCreate(create)).await.map_err(|e| e.failure(what.as_str()))?;
     let Some(write_reply::Result::TokenCreated(created)) = reply.result else { return Err(mismatched().failure(what)) };
-    // Print the new token before revoking the old one: if the command is interrupted here, the person still has a token that works.
+    // Print the new token before revoking the old one: if the command is interrupted here, the user still has a token that works.
     if session.out.json {
         session.out.document(&shown(&created))?;
     } else {

@@ -25,8 +25,8 @@ pub(super) struct Times {
 
 impl Times {
     pub(super) fn of(reply: &v1::UsageReply) -> Times {
-        // Leave out nodes that do not answer now. Otherwise such a node would seem to have used all its processor time at once when it
-        // answers again.
+        // Leave out nodes that do not answer now. Their counters would be stored as 0. When such a node answers again, its total processor
+        // time would then seem to belong to a single interval.
         let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
         let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
         Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
@@ -40,7 +40,7 @@ impl Times {
     }
 }
 
-/// On a terminal, the command measures until a person interrupts it. Otherwise it measures once.
+/// On a terminal, the command measures until the user interrupts it. Otherwise it measures once.
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let cannot = "cannot measure what nodes and tasks use";
     let live = std::io::stdout().is_terminal() && !session.out.json;

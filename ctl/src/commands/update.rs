@@ -1,5 +1,5 @@
-//! `disco service update`: makes each service run the newest image that has its image name. From time to time, a registry points a name
-//! like `nginx:1` at a newer image.
+//! `disco service update`: makes each service run the image that its image name currently refers to. From time to time, a registry points a
+//! name like `nginx:1` at a newer image.
 
 use super::session::ClusterSession;
 use crate::cluster::rollout;

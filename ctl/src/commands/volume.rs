@@ -1,4 +1,5 @@
-//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node.
+//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it while
+//! its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
 use super::backup::{self, Target};
 use super::import;
@@ -51,7 +52,8 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).or_else(|| find_given_up(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
-    // A name that begins with `/` is a node's own folder. The cluster does not manage such folders, so it does not measure their data.
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The cluster does not manage such folders, so it
+    // does not measure their data.
     let data =
         if volume.name.starts_with('/') { None } else { Some(look(&mut session, volume).await.map_err(|f| f.inside(what.as_str()))?) };
     if session.out.json {
@@ -141,9 +143,10 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         let volume = find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
-    // The cluster never deletes a folder of a node.
+    // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
-    // After `disco restore`, a volume that is not filled yet is on a node of the old cluster.
+    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, it names a node of the old cluster, which the
+    // status does not list.
     let has_data = status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
         (true, _) => "The folder stays",
@@ -171,7 +174,7 @@ async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::S
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
-/// Brings back a volume that was given up, or else makes one from a copy.
+/// Brings back a volume that was given up, or else makes a volume from a copy.
 async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -258,7 +261,7 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
 }
 
 /// Finds a volume by the short name that this project uses for it, or by its full name. Never returns a volume of another project that has
-/// the same short name: the command would delete the wrong data. For a node's own folder, the name is its absolute path.
+/// the same short name, because the command would then delete the wrong data. For a bind-mounted folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
     volumes.iter().find(|volume| volume.name == full)
@@ -277,7 +280,7 @@ fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }
 
-/// Gives up a volume after a person has agreed, even if services use it.
+/// Gives up a volume, even if services use it. Call this only after the user has agreed.
 pub async fn give_up(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::WriteReply, CallError> {
     let op = write_request::Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true });
     session.client.write(op).await

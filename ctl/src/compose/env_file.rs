@@ -1,4 +1,4 @@
-//! Reads files with variables: `.env` and those that `env_file` names.
+//! Reads files with variables: `.env`, and the files that the Compose field `env_file` lists.
 //!
 //! The rules are those of Compose. In single quotes, `$` has no special meaning. All other values can refer to variables that are already
 //! known or that an earlier line of the file sets.
@@ -12,8 +12,7 @@ pub struct Line {
     pub value: Option<String>,
 }
 
-/// # Errors
-/// A line is neither a variable nor a comment, or its value is wrong. The text begins with the number of the line.
+/// # Errors A line is neither a variable nor a comment, or its value is wrong. The error message begins with the number of the line.
 pub fn parse(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Line>, String> {
     let mut lines: Vec<Line> = Vec::new();
     let mut rest = text.trim_start_matches('\u{feff}');
@@ -59,8 +58,8 @@ pub fn parse_raw(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Vec<Line
     lines.map(variable).collect()
 }
 
-/// Returns the value without its quotes, whether the value is literal (its variables are not expanded), and the text after the value's
-/// line.
+/// Parses the value at the start of `text`. Returns three things: the value without its quotes, a flag that is true if variables in the
+/// value must not be expanded, and the text after the value's line.
 fn value_at_start(text: &str) -> Result<(String, bool, &str), String> {
     let after_line = |text: &'_ str| text.find('\n').map_or(text.len(), |at| at + 1);
     let Some(quote) = text.chars().next().filter(|c| ['"', '\''].contains(c)) else {

@@ -2,7 +2,7 @@
 
 use super::yaml::{Node, Place, Text, Value};
 
-/// What `yes` and `no` can look like. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
+/// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
 const YES: [&str; 4] = ["true", "yes", "on", "1"];
 const NO: [&str; 4] = ["false", "no", "off", "0"];
 

@@ -1,4 +1,5 @@
-//! Links between the services of a stack: those on a common network find each other by name, as with Docker.
+//! Computes the links between the services of a stack (a Compose file). As with Docker, services on a common network find each other by
+//! name.
 
 use super::service::{Member, Network};
 use std::collections::BTreeMap;
@@ -6,7 +7,7 @@ use std::collections::BTreeMap;
 /// Maps each host name that a service can use to the service that the name refers to.
 pub type Links = BTreeMap<String, String>;
 
-/// For each network that other stacks can join: its services, and their names in it.
+/// Maps each network that other stacks can join to its services, and each of these services to its host names in that network.
 pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
 /// The links of each service. `members`: the services' names inside the stack, and their networks.
@@ -19,7 +20,7 @@ pub fn between(members: &[(&str, &Member)], full_name: &dyn Fn(&str) -> String) 
         let reachable = others
             .flat_map(|(other, member)| member.networks.iter().filter(|network| common(network)).map(move |network| (other, network)));
         let reachable: Vec<(&&str, &Network)> = reachable.collect();
-        // The name of a service takes precedence over the alias of another one.
+        // The name of a service takes precedence over the alias of another service.
         let names = reachable.iter().map(|(other, _)| ((**other).to_owned(), full_name(other)));
         let aliases = reachable.iter().flat_map(|(other, network)| network.names.iter().map(|alias| (alias.clone(), full_name(other))));
         for (alias, service) in calls.chain(names).chain(aliases).filter(|(alias, _)| alias != name) {

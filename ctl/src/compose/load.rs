@@ -1,4 +1,5 @@
-//! Puts a stack together from its files: the Compose file, its override file, and the files that it includes and extends.
+//! Assembles a stack (the services of one Compose project) from its files: the Compose file, its override file, and the files that
+//! `include` and `extends` refer to.
 
 use super::env_file;
 use super::merge;
@@ -17,7 +18,7 @@ const OVERRIDES: [&str; 4] =
 /// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 
-/// Reads a text file. Tests pass a function that needs no files.
+/// Reads a text file. Tests supply a function that reads from memory instead of the disk.
 pub type ReadText<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 pub struct Loader<'a> {
@@ -27,7 +28,7 @@ pub struct Loader<'a> {
     pub notes: &'a Notes,
 }
 
-/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after its folder.
+/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after the folder that contains the file.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
 }

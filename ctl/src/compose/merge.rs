@@ -1,7 +1,8 @@
-//! Merges one part of a Compose file into another: an override file into the main file, and a service into the one that it `extends`.
+//! Merges one part of a Compose file into another: an override file into the main file, and a service into the base service that it
+//! `extends`.
 //!
 //! Maps merge by name and lists are joined. One part may have the short form of a field and the other the long form, so the short form is
-//! converted first. A later entry for the same path in the container replaces the earlier one.
+//! converted first. If two list entries mount something at the same path in the container, the later entry replaces the earlier one.
 
 use super::yaml::{Entry, Map, Node, Place, Tag, Value};
 
@@ -28,7 +29,8 @@ pub fn services(base: &mut Map, over: Map) {
     }
 }
 
-/// `is_service`: the entry is a whole service. Otherwise its name says how to merge it.
+/// Merges the entry `new` into `base`. If `is_service` is true, the entry is a whole service. Otherwise the entry's name, such as
+/// `environment`, selects the merge rule.
 fn field(base: &mut Map, new: Entry, is_service: bool) {
     match new.value.tag {
         Some(Tag::Reset) => {

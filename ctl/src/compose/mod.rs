@@ -1,7 +1,7 @@
-//! Turns a Compose file into declarations of services. People need not change the file for this.
+//! Turns a Compose file into declarations of services. Users do not have to adapt the file to Disco.
 //!
-//! `disco` reads the file; nodes get only the result. A stack `blog` with the service `db` declares the service `blog-db`. The other
-//! services of the stack reach it under the name `db`.
+//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
+//! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
 
 mod env_file;
 mod fields;
@@ -39,9 +39,9 @@ pub struct Stack {
     pub services: Vec<(String, Options<String, Json>)>,
     /// The networks that other stacks can join.
     pub networks: links::SharedNetworks,
-    /// The private values by the names of their secrets. The declarations have only the names.
+    /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
     pub secrets: BTreeMap<String, String>,
-    /// Which parts of the file have no effect here.
+    /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
 }
 

@@ -7,11 +7,11 @@ use std::fmt::Write as _;
 
 const WIDTH: usize = 120;
 
-/// The options of a service in the order in which people look for them. All others follow.
+/// The options of a service in the order that is easiest to read. Options that are not listed here come last.
 const ORDER: [&str; 12] =
     ["image", "build", "entrypoint", "command", "env", "files", "volumes", "ports", "links", "after", "health", "replicas"];
 
-/// The module that cluster.js gets when it imports the Compose file. `cluster.stack()` takes its value.
+/// The module that cluster.js gets when it imports the Compose file. cluster.js passes the module's default export to `cluster.stack()`.
 pub fn module(stack: &Stack) -> String {
     let services: Map<String, Value> =
         stack.services.iter().map(|(name, options)| (name.clone(), Value::Object(options.clone()))).collect();

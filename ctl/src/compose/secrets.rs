@@ -1,5 +1,5 @@
-//! The private values of a stack: the values of variables (from the environment of `disco`, `.env` and other files), and the files of its
-//! `secrets`.
+//! Collects the private values of a Compose file. These are the values of variables (from the environment of `disco`, `.env` and other
+//! files), and the contents of the files in the `secrets` section.
 //!
 //! `disco apply` sets these values as secrets of the project. The declaration has only the names of the secrets, so the values are neither
 //! in the modules nor in a plan.
@@ -36,7 +36,8 @@ impl Secrets {
         }
     }
 
-    /// Keeps a private value. Services that use the same variable with the same value share one secret.
+    /// Stores a private value as a secret, and returns a reference to that secret for the declaration. Services that use the same variable
+    /// with the same value share one secret.
     pub fn keep(&self, name: &str, owner: &str, value: &str) -> Value {
         // A secret cannot be empty, and an empty text reveals nothing.
         if value.is_empty() {

@@ -1,6 +1,7 @@
 //! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`, `${A:?error}`, `${A:+other}` and `$$`.
 //!
-//! Without the colon, an empty value counts as a value. Defaults may contain variables.
+//! The forms with a colon treat an empty variable as unset. The forms without the colon, like `${A-default}`, treat it as set. Defaults may
+//! contain variables.
 
 use super::notes::Notes;
 use super::yaml::{Map, Node, Place, Text, Value};
@@ -52,7 +53,7 @@ impl Variables {
     }
 }
 
-/// Replaces the variables in a text. `unset` gets the names of those that have neither a value nor a default.
+/// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a value nor a default.
 ///
 /// # Errors
 /// A variable is malformed, or it is required and has no value.

@@ -1,6 +1,6 @@
-//! Reads YAML into a tree in which each value knows its file and line, so that every message about a Compose file can name them.
+//! Reads YAML into a tree in which each value stores its file and line, so that every message about a Compose file can name the location.
 //!
-//! Aliases are replaced by what their anchors name, and merge keys (`<<`) by the entries that they add.
+//! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the entries that it adds.
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag as YamlTag};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-/// Maximum number of values in a file. An alias counts as all values that it stands for: otherwise, a few nested aliases could fill the
+/// Maximum number of values in a file. Values are counted after aliases are expanded, because a few nested aliases could otherwise fill the
 /// memory.
 const NODES_MAX: usize = 100_000;
 /// The maximum nesting depth of lists and maps.
@@ -64,7 +64,8 @@ pub enum Value {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text {
     pub text: String,
-    /// The parts that are values of variables. They are private: the Compose file does not contain them.
+    /// The parts that are values of variables. These parts are treated as private (secret), because the Compose file itself does not
+    /// contain them.
     pub private: Vec<Part>,
 }
 
@@ -91,7 +92,7 @@ impl Text {
         (part.bytes == (0..self.text.len())).then_some(&part.variable)
     }
 
-    /// Appends a text. `variable`: the variable whose value the text is.
+    /// Appends a text. If the text is the value of a variable, `variable` is that variable's name.
     pub fn push(&mut self, text: &str, variable: Option<&str>) {
         let start = self.text.len();
         self.text.push_str(text);
@@ -189,7 +190,7 @@ pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: Rc<File>,
-    /// What an alias stands for, by the number that the parser gives to the anchor.
+    /// Maps the parser's number for each anchor to the anchor's value.
     anchors: BTreeMap<usize, Node>,
     nodes: usize,
 }

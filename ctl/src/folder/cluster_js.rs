@@ -1,14 +1,14 @@
-//! Adds lines to a cluster.js that a person has written, without changing any other line.
+//! Adds lines to a cluster.js that the user has written, without changing any other line.
 
 /// Returns the text with an import at its top, and a statement at the end of `configure`. `None`: the text has no `configure` in the usual
-/// form, so the person has to add the lines.
+/// form, so the user has to add the lines.
 pub fn with_lines(text: &str, import: &str, statement: &dyn Fn(&str) -> String) -> Option<String> {
     let lines: Vec<&str> = text.lines().collect();
     let (start, parameter) = lines.iter().enumerate().find_map(|(at, line)| Some((at, parameter_of_configure(line)?)))?;
     // The function ends with the first line that has only a closing brace.
     let end = start + lines[start..].iter().position(|line| *line == "}")?;
     let last_import = lines[..start].iter().rposition(|line| line.starts_with("import ") && line.contains(" from "));
-    // Without an import, the new one comes after the comment at the top.
+    // The new import goes after the last existing import. If there is none, it goes after the comment at the top.
     let top = last_import.map_or_else(|| lines.iter().take_while(|line| line.starts_with("//")).count(), |at| at + 1);
     let mut result: Vec<String> = lines.iter().map(|line| (*line).to_owned()).collect();
     result.insert(end, statement(parameter).trim_end().to_owned());

@@ -4,7 +4,7 @@
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
-//! - `stopped`: the ids of the instances that a person wants stopped
+//! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
 //! - `pushed`: the digest of the modules that this folder sent to the cluster last
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
@@ -27,7 +27,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// The steps that made the cluster. Only a folder that has made the cluster's machines, or taken them over, has this file.
+/// The name of the journal file, which records the steps that made the cluster. Only a folder that has made the cluster's machines, or
+/// taken them over, has this file.
 pub const JOURNAL: &str = "journal.jsonl";
 /// Size limit for the files of `.disco/`, except for the journal.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -176,8 +177,9 @@ impl Context {
         Ok(Some(file))
     }
 
-    /// The cluster, if this folder has made its machines or taken them over. `None` with `--socket`, and for a folder that only got
-    /// access to the cluster (`disco ca issue`): such a folder knows no machines, but that does not mean that there are none.
+    /// Returns the cluster if this folder has created its machines or taken them over. Returns `None` with `--socket`, and for a folder
+    /// that only got access through `disco ca issue`. Such a folder has no record of the cluster's machines, so callers must not conclude
+    /// that the cluster has none.
     ///
     /// # Errors
     /// `cluster.json` is damaged.
@@ -278,8 +280,8 @@ impl Context {
         }
     }
 
-    /// The ids of the instances that a person wants stopped, as the cluster last reported them. If no node answers, `bootstrap` first
-    /// starts all other instances. It starts the listed ones only if the others elect no leader.
+    /// The ids of the instances that an administrator has stopped on purpose, as the cluster last reported them. If no node answers,
+    /// `bootstrap` first starts all other instances. It starts the stopped instances only if the cluster still elects no leader.
     ///
     /// # Errors
     /// The file exists and cannot be read.
@@ -287,8 +289,8 @@ impl Context {
         Ok(read_small(&self.file("stopped"))?.unwrap_or_default().lines().map(str::to_owned).collect())
     }
 
-    /// Stores what later commands need even if no node answers: the managers' ids and addresses, and which instances a person wants
-    /// stopped.
+    /// Stores what later commands need even if no node answers: the managers' ids and addresses, and the instances that were stopped on
+    /// purpose.
     pub fn remember(&self, status: &v1::Status, managers: &[NodeId], addresses: &[String]) -> Result<(), Failure> {
         let stopped: Vec<String> = status.instances.iter().filter(|i| i.desired == "stopped").map(|i| i.id.clone()).collect();
         self.write_managers(managers)?;

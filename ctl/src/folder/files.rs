@@ -1,10 +1,10 @@
-//! Reads files with a limit for their size: a person may have replaced a small file with a very large one.
+//! Reads files with a size limit, because a file that is normally small may have been replaced with a very large one.
 
 use std::fs::File;
 use std::io::{self, Read as _};
 use std::path::Path;
 
-/// Reads a whole file. If the file is larger than the limit, the result is an error, not the beginning of the file.
+/// Reads a whole file. If the file is larger than the limit, returns an error instead of truncating the content.
 ///
 /// # Errors
 /// As open(2) and read(2), or the file has more than `bytes_max` bytes.

@@ -1,8 +1,8 @@
 //! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step is on the
 //! disk before the step starts.
 //!
-//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` writes them
-//! to the journal first, and the next `disco` reads the journal and continues.
+//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` records these
+//! steps in the journal first, and the next `disco` reads the journal and continues.
 //!
 //! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
 //! Any other damage is an error, because a wrong guess could make a second cluster.
@@ -14,7 +14,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// The journal is read as a whole. A larger file is not a journal of `disco`.
+/// The journal is read as a whole. `disco` never writes a journal that exceeds this size, so it refuses a larger file.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// If the journal is larger than this, the next `open` keeps only the records that are needed to continue.
 const BYTES_KEPT: u64 = 256 * 1024;
@@ -59,7 +59,7 @@ pub struct Journal {
     path: PathBuf,
     file: File,
     records: Vec<Record>,
-    /// Tells people that an incomplete last line was dropped.
+    /// The warning for the user that an incomplete last line was dropped.
     warning: Option<String>,
     /// The last write failed, and its incomplete line could not be removed. Another record after this line would make the
     /// journal unreadable.

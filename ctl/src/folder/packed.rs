@@ -1,7 +1,7 @@
 //! Packs a file or folder beside cluster.js, which `disco apply` sends to the containers that mount it (`volumes: ["./site:/site:ro"]`).
 //!
-//! The result is an image with one layer, because nodes already know how to pass on images. It depends only on names, contents, modes and
-//! links. So the same files have the same digest on every machine.
+//! The result is a container image with one layer, because nodes can already distribute images. The image depends only on the files' names,
+//! contents, modes and link targets. So the same files have the same digest on every machine.
 
 use crate::folder::tar::{END, Header, Kind, padding};
 use crate::terminal::message::Failure;
@@ -107,8 +107,8 @@ impl PackedFiles {
         Ok(Some(packed))
     }
 
-    /// Writes the documents that the OCI image specification requires beside a layer. They name no platform, because files are for all
-    /// platforms.
+    /// Writes the documents that the OCI image specification requires beside a layer. The documents specify no platform, because plain
+    /// files work on all platforms.
     fn describe(&mut self, layer: Digest) {
         let bytes = self.layer_bytes;
         let part = |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
@@ -172,13 +172,14 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::negative(format!("cannot read {}", path.display())).caused_by(error)
 }
 
-/// The modification time of a file in the layer. It is computed from the content, because web servers and browsers compare the time and the
-/// size of a page to see whether it has changed. The real time would differ after each checkout of the same files.
+/// The modification time of a file in the layer. The time is derived from a hash of the content. It must change with the content, because
+/// web servers and browsers detect a changed page by its time and size. The real time cannot be used, because it differs after each
+/// checkout of the same files.
 fn time_of(path: &Path, bytes: u64) -> io::Result<u64> {
     let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
     io::copy(&mut File::open(path)?.take(bytes), &mut content)?;
     let [a, b, c, d, ..] = *content.digest().bytes();
-    // In the years 2001 to 2017.
+    // The result is a time between the years 2001 and 2017.
     Ok(1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000)
 }
 
@@ -294,7 +295,8 @@ mod tests {
         assert_eq!(one.digests, two.digests);
         // If this digest changes, all services with such files restart after an upgrade of `disco`.
         assert_eq!(one.digests.layer.to_string(), "sha256:603b22c1f301520d52a91bdf6820d677e80797a2195bbdf2fccab7e5b1648258");
-        // The modification time differs, so browsers load the file again, although its size is the same.
+        // Change the content of a file, but not its size. The file then gets another modification time in the layer, so browsers load it
+        // again.
         write(&folder.path().join("site/b"), "c");
         let three = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
         assert_ne!(one.digests, three.digests);

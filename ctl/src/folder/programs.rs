@@ -1,8 +1,8 @@
 //! Finds the `discod` for the architecture of a machine.
 //!
-//! If people name programs (`disco upgrade BINARY`), only these are considered. Otherwise, if people name a folder (`--binaries` or
-//! `$DISCO_BINARIES`), `disco` searches only this folder. Without either, the search begins with `--discod` and continues in the folder of
-//! `disco` and in the project folder. In a folder, the program may be `discod-ARCH`, `ARCH/discod` or `discod`.
+//! If the user names programs (`disco upgrade BINARY`), `disco` considers only these programs. Otherwise, if the user names a folder
+//! (`--binaries` or `$DISCO_BINARIES`), `disco` searches only this folder. Without either, the search begins with `--discod` and continues
+//! in the folder of `disco` and in the project folder. In a folder, the program may be `discod-ARCH`, `ARCH/discod` or `discod`.
 //!
 //! The name of a file does not say reliably which architecture the program is for. So `disco` reads the architecture from the ELF header.
 
@@ -13,7 +13,7 @@ use std::fs::File;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 
-/// A larger file is not a `discod`.
+/// The size limit for a program. No real `discod` is larger.
 const BYTES_MAX: u64 = 256 * 1024 * 1024;
 
 /// A `discod` for one architecture.
@@ -27,7 +27,7 @@ pub struct Program {
 /// Where to look for programs.
 #[derive(Clone, Debug, Default)]
 pub struct Places {
-    /// Programs that a person named. If there are any, only these are considered.
+    /// Programs that the user named. If there are any, only these are considered.
     pub files: Vec<PathBuf>,
     /// `--binaries`. If it is given and `files` is empty, only this folder is considered.
     pub folder: Option<PathBuf>,

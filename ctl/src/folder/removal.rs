@@ -15,8 +15,8 @@ use std::path::{Path, PathBuf};
 const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
 
 impl Context {
-    /// Whether an interrupted removal of `.disco/` has left nothing but the files that name the cluster, and the lock file. All
-    /// other files are removed before these, and only when the cluster does not exist any more.
+    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An interrupted removal leaves this state, because
+    /// it removes these three files last. The cluster is gone in that case, because a removal starts only after the cluster has ended.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -42,7 +42,7 @@ impl Context {
         let broken = |path: &Path, e: &dyn std::error::Error| Failure::error(format!("cannot remove {}", path.display())).caused_by(e);
         let mut paths: Vec<PathBuf> =
             fs::read_dir(&folder).map_err(|e| broken(&folder, &e))?.filter_map(|e| Some(e.ok()?.path())).collect();
-        // Apart from `cluster.json`, only the provider's file has this extension, for example `aws.json`.
+        // Apart from `cluster.json`, only the provider's file has the extension `.json`, for example `aws.json`.
         let is_providers = |path: &Path| path.extension().is_some_and(|is| is == "json");
         let last = |path: &PathBuf| LAST.iter().position(|n| path.ends_with(n)).map_or(usize::from(is_providers(path)), |i| i + 2);
         paths.sort_by_key(last);

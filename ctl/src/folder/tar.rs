@@ -50,7 +50,7 @@ impl Header<'_> {
     }
 }
 
-/// What follows the content of a file: archives consist of whole blocks.
+/// Returns the zero bytes that must follow the content of a file, because an archive consists of whole blocks.
 pub fn padding(bytes: u64) -> &'static [u8] {
     const ZEROS: [u8; BLOCK] = [0; BLOCK];
     &ZEROS[..(BLOCK - (bytes % BLOCK as u64) as usize) % BLOCK]
@@ -68,7 +68,7 @@ fn block(name: &[u8], target: &[u8], letter: u8, bytes: u64, mode: u32, modified
     put(116, b"0000000");
     put(124, format!("{bytes:011o}").as_bytes());
     put(136, format!("{modified:011o}").as_bytes());
-    // The checksum counts its own field as spaces.
+    // The checksum is computed with its own field filled with spaces.
     put(148, b"        ");
     put(156, &[letter]);
     put(157, &target[..target.len().min(NAME)]);

@@ -1,8 +1,7 @@
-//! The SSH host key of a machine that does not exist yet. `disco` makes the key, and the machine gets it in its user data. This key is
-//! replaced during the first connection.
+//! Creates the SSH host key of a machine before the machine is launched. The machine gets the key in its cloud-init user data.
 //!
-//! In this way, `disco` knows which key to expect even on the first connection. But all processes on a machine can read its user data. For
-//! this reason, the machine then creates a new key that never leaves the machine, and uses the new key from then on.
+//! In this way, `disco` knows which key to expect even on the first connection. But all processes on a machine can read its user data. So
+//! during the first connection, the machine creates a new key that never leaves the machine. It uses the new key from then on.
 
 use super::error::SshError;
 use super::machine::{Machine, QUICK};
@@ -38,7 +37,7 @@ impl HostKey {
     }
 }
 
-/// Creates the new key beside the current one, unless it exists already, and prints its public part.
+/// A shell script that creates the new key beside the current key, unless the new key exists already. The script prints the new public key.
 const MAKE: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || ssh-keygen -q -t ed25519 -N '' -C '' -f $key; cat $key.pub";
 
 /// Replaces the current key by the new one, and makes sshd read it.

@@ -9,7 +9,7 @@ use std::net::{TcpListener, TcpStream};
 use std::time::{Duration, Instant};
 
 const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1ebz9/cu7/QEXn9OIeZJ";
-/// Long enough for a machine that is ten times slower than an idle one.
+/// The time limit for a refusal. It is long enough even if load slows the test machine down by a factor of ten.
 const REFUSED_WITHIN: Duration = Duration::from_secs(50);
 
 /// Connects to a server that handles its first connection with `server`, and returns the client's error.

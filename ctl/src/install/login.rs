@@ -1,5 +1,5 @@
-//! Logs in with the person's keys, in the same order as `ssh`: first the agent's keys that belong to the named files, then the agent's
-//! other keys, then the files themselves.
+//! Logs in with the user's keys, in the same order as `ssh`. First come the SSH agent's keys that match the configured key files, then the
+//! agent's other keys, and then the key files themselves.
 //!
 //! An agent can sign with any kind of key. With a key file, `disco` must compute the signature itself. It can do that only for ed25519 and
 //! ECDSA keys without a passphrase.
@@ -17,8 +17,7 @@ use std::sync::Arc;
 /// How many keys of an agent are tried. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
 const AGENT_KEYS_MAX: usize = 5;
 
-/// # Errors
-/// The machine refuses all keys, or there is none. The error names the keys by their fingerprints.
+/// # Errors The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
 pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine: &str) -> Result<(), SshError> {
     let keys = &target.keys;
     let files: Vec<&PathBuf> = match &keys.file {

@@ -78,8 +78,8 @@ const GREETING: &str = "uname -s; uname -m; id -u; \
     if command -v sudo >/dev/null 2>&1 && sudo -n true 2>/dev/null; then echo sudo; \
     elif command -v doas >/dev/null 2>&1 && doas -n true 2>/dev/null; then echo doas; else echo no; fi";
 
-/// The script reads `identity.toml` as the node's user, not as root, because this user can replace the file, for example with a link to a
-/// file that only root may read.
+/// The shell script that reports what is installed. It reads `identity.toml` as the node's user. Reading as root would be unsafe, because
+/// the node's user could replace the file with a link to a file that only root may read.
 const LOOK: &str = "\
 sum() { [ ! -f \"$2\" ] || echo \"$1=$(sha256sum \"$2\" | cut -d' ' -f1)\"; }
 sum program /usr/local/bin/discod
@@ -96,8 +96,8 @@ identity=$(@AS_NODE@ sh -c 'cd /var/lib/disco && if [ -f identity.toml ]; then t
 echo \"$identity\" | sed -n 's/^\\(cluster\\|node\\) = \"\\([0-9a-f]*\\)\"$/\\1=\\2/p'";
 
 impl Machine {
-    /// Connects, and finds out the architecture and how to become root. After errors that a starting machine may cause, this function tries
-    /// again for up to `time_limit`. After other errors, it does not.
+    /// Connects, and finds out the architecture and how to become root. If an error may mean that the machine is still booting, this
+    /// function tries again for up to `time_limit`. It returns other errors at once.
     ///
     /// # Errors
     /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
@@ -167,7 +167,8 @@ impl Machine {
         Ok(installed)
     }
 
-    /// Gives the node a new configuration, if there is one, and starts it. If a program was uploaded, it replaces the installed one first.
+    /// Writes `config` as the node's new configuration if it is given, and starts the node. If a program was uploaded, that program
+    /// replaces the installed program before the start.
     pub async fn set_up(&self, config: Option<String>) -> Result<(), SshError> {
         if let Some(text) = config {
             self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK).await?;
@@ -177,8 +178,8 @@ impl Machine {
         self.as_root_by_stdin("set up the service", unit::setup(), SETUP_MAX).await.map(drop)
     }
 
-    /// Writes a file that only root can read. The file gets its name only when it is complete. If `disco` is killed, its
-    /// command may continue on the machine, so each command writes to a temporary file of its own.
+    /// Writes a file that only root can read. The file gets its name only when it is complete. Each upload uses its own temporary file,
+    /// because the upload command of a killed `disco` may still be running on the machine.
     async fn upload(&self, bytes: Vec<u8>, sha256: &str, path: &str) -> Result<(), SshError> {
         let command = format!(
             "umask 077; part={path}.part.$$; cat >$part && [ \"$(sha256sum $part | cut -d' ' -f1)\" = {sha256} ] && mv -f $part {path} \
@@ -204,8 +205,7 @@ impl Machine {
     /// Replaces the program of the process that runs the tasks. The tasks keep running. If root has no copy of the new program on the
     /// machine, this sends `program`; if `program` is `None`, a missing copy is an error.
     ///
-    /// # Errors
-    /// The machine has no copy, or the program cannot take over.
+    /// # Errors The machine has no copy of the new program, or the new program cannot take over the running tasks.
     pub async fn renew_runner(&self, digest: &Digest, program: Option<&Program>) -> Result<(), Failure> {
         let what = format!("cannot replace the program that runs the tasks on {}", self.shown());
         let run = || self.as_root_by_stdin("replace the program", unit::renewal(digest), SETUP_MAX);
@@ -262,7 +262,8 @@ impl Machine {
         self.as_root("stop the node", &command, Vec::new(), SETUP_MAX).await.map(drop)
     }
 
-    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key with which it used its join token.
+    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key that the daemon presented together with
+    /// its join token.
     pub async fn forget(&self) -> Result<(), SshError> {
         let command = format!("cd {} && find . -mindepth 1 -delete", unit::DATA_DIR);
         self.as_node("remove the data", &command, "", Vec::new(), QUICK).await.map(drop)
@@ -302,8 +303,8 @@ impl Machine {
         self.done(what, self.session.run(what, &self.wrapped(command), stdin, limit).await?)
     }
 
-    /// Runs a command as the node's user, because root must not work in that user's folder (see `unit`). The command must not
-    /// contain single quotes. `argument` is its `$1`.
+    /// Runs a command as the node's user, because root could be tricked into following links in that user's folder (see the module `unit`).
+    /// The command must not contain single quotes. `argument` is its `$1`.
     async fn as_node(&self, what: &str, command: &str, argument: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
         assert!(!command.contains('\''), "the command is put between single quotes");
         self.as_root(what, &format!("{} sh -c '{command}' sh {argument}", unit::AS_NODE), stdin, limit).await

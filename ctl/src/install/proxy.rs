@@ -1,4 +1,5 @@
-//! A command whose standard input and output are the connection to a machine: `ProxyJump` and `ProxyCommand` of the SSH configuration.
+//! Runs a proxy command whose standard input and output carry the connection to a machine. This implements `ProxyJump` and `ProxyCommand`
+//! of the SSH configuration.
 
 use super::error::SshError;
 use std::io::Read as _;
@@ -28,8 +29,8 @@ impl Proxy {
         Ok((Proxy { command: shown, process }, stream))
     }
 
-    /// Ends the command. If the command has printed an error, returns that error, because it says more than `error`, which only reports the
-    /// missing connection.
+    /// Ends the command. If the command has printed an error, returns the printed error instead of `error`. The printed error is more
+    /// useful, because `error` only reports that there is no connection.
     pub fn explain(mut self, machine: &str, error: SshError) -> SshError {
         let _ = self.process.kill();
         let _ = self.process.wait();

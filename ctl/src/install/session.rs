@@ -19,7 +19,7 @@ use tokio::time::timeout;
 /// five seconds.
 const HANDSHAKE_MAX: Duration = Duration::from_millis(4500);
 const LOGIN_MAX: Duration = Duration::from_secs(15);
-/// The maximum number of bytes that are kept of a command's stdout, and also of its stderr.
+/// `disco` keeps at most this many bytes of a command's stdout. The same limit applies to stderr.
 const OUTPUT_BYTES_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
@@ -68,8 +68,8 @@ impl Session {
 
     /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of the command, for error messages.
     ///
-    /// # Errors
-    /// The connection is lost, or the time is over. If the command itself fails, this is not an error here.
+    /// # Errors The connection is lost, or `limit` is exceeded. A command that fails does not cause an error: the caller must check
+    /// [`Output::code`].
     pub async fn run(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<Output, SshError> {
         let (session, command, what) = (self.clone(), command.to_owned(), what.to_owned());
         on_tokio(async move {

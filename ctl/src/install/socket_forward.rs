@@ -26,8 +26,8 @@ pub struct SocketForward {
 }
 
 impl SocketForward {
-    /// `command` connects its stdin and stdout to the node's socket. The new socket is in `home`, unless its path would be too
-    /// long there.
+    /// `command` connects its stdin and stdout to the node's socket. The new local socket is created below the folder `home`. If that path
+    /// would be too long for a socket, a temporary folder is used.
     pub(super) async fn open(session: Session, command: String, home: &Path) -> Result<SocketForward, Failure> {
         let name = format!("{NAME}{:016x}", u64::from_be_bytes(random_bytes()));
         let fits = home.as_os_str().len() + name.len() + "//control.sock".len() < SOCKET_PATH_MAX;
@@ -62,7 +62,8 @@ impl SocketForward {
     }
 }
 
-/// The user's runtime folder, if there is one: the system deletes it at the end of the user's session, even if `disco` was killed.
+/// Returns the user's runtime folder if there is one, and otherwise the temporary folder. The runtime folder is preferred because the
+/// system deletes it at the end of the user's session, even if `disco` was killed.
 fn elsewhere() -> PathBuf {
     let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|folder| folder.is_dir());
     own.unwrap_or_else(std::env::temp_dir)

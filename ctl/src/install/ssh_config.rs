@@ -1,7 +1,7 @@
-//! What the person's SSH configuration (`~/.ssh/config`) says about a machine.
+//! Finds out what the user's SSH configuration (`~/.ssh/config`) says about a machine.
 //!
-//! `ssh -G` reads the configuration, so each of its lines means the same to `disco` as to `ssh`. Without the program `ssh`, a machine has
-//! the default settings.
+//! `disco` lets `ssh -G` parse the configuration, so `disco` interprets each line exactly as `ssh` does. If `ssh` is not installed, `disco`
+//! uses the default settings.
 
 use super::target::{Keys, Target};
 use super::trust::Trust;
@@ -18,7 +18,7 @@ pub struct HostConfig {
     port: u16,
     user: String,
     identity_files: Vec<PathBuf>,
-    /// `IdentitiesOnly`: of the agent's keys, only those of `identity_files` are tried.
+    /// `IdentitiesOnly`: a key of the SSH agent is tried only if it matches a file in `identity_files`.
     only_identity_files: bool,
     agent: Option<PathBuf>,
     known_hosts: Vec<PathBuf>,
@@ -27,7 +27,7 @@ pub struct HostConfig {
 }
 
 impl HostConfig {
-    /// `user` and `port`: those that client.js gives; they take precedence over the configuration.
+    /// `user` and `port` come from client.js, and take precedence over the SSH configuration.
     ///
     /// # Errors
     /// `ssh` finds a mistake in the configuration, or `disco` does not know a part of its `ProxyCommand`.
@@ -64,8 +64,8 @@ impl HostConfig {
     }
 }
 
-/// `ssh` takes the home folder from /etc/passwd, but all other programs take it from $HOME. If the two differ, only the configuration in
-/// $HOME counts. Returns the arguments for `ssh`.
+/// Returns the arguments that make `ssh` read only the configuration in $HOME. They are needed if $HOME differs from the home folder in
+/// /etc/passwd, because `ssh` uses /etc/passwd, while other programs use $HOME.
 fn own_files() -> Vec<String> {
     let uid = std::fs::metadata("/proc/self").map(|own| own.uid().to_string()).unwrap_or_default();
     let users = std::fs::read_to_string("/etc/passwd").unwrap_or_default();

@@ -58,7 +58,7 @@ impl Trust {
                     expected.keys.extend(known.keys);
                     expected.revoked.extend(known.revoked);
                 }
-                // This check is last, because a later file may list a key that can be checked.
+                // Report unsupported key types only after reading all files, because a later file may list a key that can be checked.
                 if let (true, Some((path, kinds))) = (expected.keys.is_empty(), others) {
                     return Err(SshError::OnlyOtherKinds { machine: machine.to_owned(), path: path.clone(), kinds });
                 }

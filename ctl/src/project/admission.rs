@@ -1,4 +1,4 @@
-//! Gets this folder an administrator's certificate through a node's control.sock, where callers need no certificate.
+//! Obtains an administrator's certificate for this project folder through a node's control.sock, where callers need no certificate.
 
 use crate::cluster::client::{Client, TimeLimits};
 use crate::cluster::identity;
@@ -14,7 +14,8 @@ pub const FIRST_NODE_MAX: Duration = Duration::from_secs(30);
 const CONNECT_AGAIN: Duration = Duration::from_millis(20);
 
 /// Gets a certificate from the node that was installed on `machine`. `node`: the name of the machine in messages. `reached`: the address to
-/// store for the cluster; `None`: the addresses that the node reports, or `fallback` if it reports none.
+/// store for the cluster. If `reached` is `None`, this function stores the addresses that the node reports. If the node reports none, it
+/// stores `fallback`.
 ///
 /// # Errors
 /// The node does not start in time (the error contains the last lines of its log), or a file cannot be written.

@@ -1,8 +1,8 @@
 //! The last step of a bootstrap: sends this folder's modules (cluster.js and the files that it imports) to the cluster, and waits until
 //! the declared services run.
 //!
-//! A second bootstrap must not undo a rollback or a change that a person made by hand. So this step sends the modules only if the cluster
-//! has none yet, or if they have changed since this folder last sent them.
+//! A second bootstrap must not undo a rollback or a change that an administrator made by hand. So this step sends the modules only if the
+//! cluster has none yet, or if they have changed since this folder last sent them.
 
 use crate::cluster::local_files::LocalFiles;
 use crate::cluster::local_images::send_changed;
@@ -24,7 +24,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let project = modules::project(&folder.context)?;
     let Some(status) = folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))? else { return Ok(()) };
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
-    // After a takeover or a restore, the cluster runs services that this folder did not send. A person must see the difference before
+    // After a takeover or a restore, the cluster runs services that this folder did not send. The user must see the difference before
     // `disco` replaces them.
     if runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored()) {
         folder.progress.line(
@@ -42,12 +42,13 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     loaded.map_err(|failure| failure.hint("the cluster keeps running; correct cluster.js and run `disco apply`"))
 }
 
-/// Sends the images and files of this folder that the modules name, and lists the files in the modules.
+/// Sends the local images and files that the script refers to. Adds the list of these files to `modules`.
 ///
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
 pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
-    // The leader has to run the script to find out which images it wants. Skip this step if the script cannot name any image.
+    // The leader has to run the script to find out which images it wants. Skip this step if no module contains the word `image` or `build`,
+    // because the script then declares no image.
     if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
         let (context, out) = (folder.context.clone(), folder.out);
         let client = folder.cluster_client()?;

@@ -43,10 +43,10 @@ pub struct Project {
     pub progress: Progress,
     /// `None` until the folder has a cluster. A command that fails before that leaves no files behind.
     pub settled: Option<Settled>,
-    /// What the person has agreed to on the command line.
+    /// What the user has agreed to on the command line.
     pub consent: Consent,
-    /// Set after a takeover on a provider where `scale()` can terminate machines. `disco bootstrap` then skips all steps of client.js,
-    /// because that file may be newly written.
+    /// Set after this folder has taken over an existing cluster on a provider where `scale()` can terminate machines. `disco bootstrap`
+    /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
     pub backup: Option<restore::Backup>,
@@ -56,12 +56,12 @@ pub struct Project {
     lock: Lock,
 }
 
-/// What differs between the providers. `provider/` has one implementation for each.
+/// The operations that differ between the providers. `provider/` has one implementation for each provider.
 ///
 /// The steps of client.js can be repeated: each one first checks what is done already.
 #[tonic::async_trait(?Send)]
 pub trait Site: Sync {
-    /// Returns the implementation from the `agent` library, which the nodes use, too.
+    /// Returns the provider's driver from the `agent` library. The nodes use the same driver.
     ///
     /// # Errors
     /// The provider's file in `.disco/` is missing or damaged, or its settings are invalid.
@@ -90,7 +90,8 @@ pub trait Site: Sync {
     async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure>;
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure>;
     async fn ssh_install(&self, project: &mut Project) -> Result<(), Failure>;
-    /// An address that stays the same when the leader changes, if the provider has one; otherwise the first machine's.
+    /// Returns an address that stays the same when the leader changes. If the provider has no such address, returns the first machine's
+    /// address.
     fn attach_ip(&self, project: &mut Project) -> Result<String, Failure>;
     fn primary_ip(&self, project: &mut Project) -> Result<String, Failure> {
         self.attach_ip(project)
@@ -118,8 +119,8 @@ pub trait Site: Sync {
         Ok(false)
     }
 
-    /// Ends the machines of this folder. Returns one sentence for each thing that was left running because it does not belong to the
-    /// cluster.
+    /// Ends the machines of this folder. Anything that does not belong to the cluster keeps running, and the result has one message for
+    /// each such thing.
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure>;
 
     /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from another folder.
@@ -129,7 +130,7 @@ pub trait Site: Sync {
 
     /// Replaces the program of the process that runs a node's tasks, on a machine where only root may do that. If the machine has no copy
     /// of the new program, this sends `program`; if `program` is `None`, a missing copy is an error. If `disco` cannot log in to such
-    /// machines, this function returns what a person must do instead.
+    /// machines, this function returns instructions for the user instead.
     ///
     /// # Errors
     /// The program was not replaced. The tasks keep running.
@@ -153,7 +154,8 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// What [`Site::change_ports`] would do, as lines of a plan. `ports`: what the services want, as the cluster lists it.
+    /// What [`Site::change_ports`] would do, as lines of a plan. `ports`: the ports that the services want open, as the cluster reports
+    /// them.
     fn port_changes(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
     }
@@ -163,7 +165,8 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// The price of this many machines, as text for a person. `wish`: the arguments of `start_instance`. `None`: they cost nothing.
+    /// The price of this many machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines
+    /// cost nothing.
     fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
         None
     }
@@ -175,7 +178,7 @@ pub trait Site: Sync {
     }
 }
 
-/// A function that returns the [`Site`] for a provider's kind, as `cluster.json` and client.js name it, or an error for an unknown kind.
+/// A function that returns the [`Site`] for a provider's kind, such as `aws` in `cluster.json` or client.js. It fails for an unknown kind.
 /// [`Project`] gets this function from its caller, because `provider/` depends on this module and not the other way round.
 pub type Sites = fn(&str) -> Result<&'static dyn Site, Failure>;
 
@@ -231,8 +234,8 @@ impl Project {
         Ok(project)
     }
 
-    /// Whether an interrupted `disco destroy` has removed even the file with which `disco` finds the machines. `disco destroy` removes this
-    /// file only when no machine is left.
+    /// Whether an interrupted `disco destroy` has already removed the provider's file (such as `aws.json`), which `disco` needs to find the
+    /// machines. If so, the cluster is gone, because `disco destroy` removes this file only when no machine is left.
     fn must_be_forgotten(&self) -> Result<bool, Failure> {
         // `cluster.json`, which names the provider, may be gone already. Then the remaining files show how far the removal got.
         match self.context.cluster()? {
@@ -338,7 +341,8 @@ impl Project {
         self.settled.as_mut().ok_or_else(|| Failure::error("there is no cluster before init() has returned it"))
     }
 
-    /// The instances that the provider reports, by ordinal, without those that have ended.
+    /// Returns the instances that the provider reports, except terminated ones. They are sorted by ordinal (their sequence number in the
+    /// cluster).
     ///
     /// # Errors
     /// The provider does not answer.
@@ -445,8 +449,7 @@ impl Project {
 
     /// Stores what later commands need from this status.
     ///
-    /// # Errors
-    /// The provider does not tell the addresses, or a file cannot be written.
+    /// # Errors The provider does not report the addresses, or a file cannot be written.
     pub fn remember(&mut self, status: &v1::Status) -> Result<(), Failure> {
         let managers = Roster::of(status);
         let addresses = self.kind()?.addresses(self, status, &managers)?;

@@ -1,4 +1,5 @@
-//! The options that client.js gives to `new Cluster({…})`. The process that runs the script has checked them, so they are only read here.
+//! The options that client.js gives to `new Cluster({…})`. The process that runs the script has already validated the options, so this
+//! module only reads them.
 
 use proto::v1;
 use serde::de::DeserializeOwned;

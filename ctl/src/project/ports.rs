@@ -1,14 +1,15 @@
-//! The ports that a provider's firewall opens to everybody: those that services want, and no others.
+//! Makes the provider's firewall open exactly those ports to everybody that the services request.
 
 use crate::folder::context::Context;
 use crate::project::Site;
 use crate::terminal::message::Failure;
 use proto::v1;
 
-/// The sign of a port that opens, as in a plan.
+/// The sign that marks a newly opened port in a plan.
 pub const OPENS: &str = "+";
 
-/// Opens and closes ports, and says so. `ports`: as the cluster lists them. A failure is only a warning, because the services run anyway.
+/// Opens and closes ports, and reports each change with `say`. `ports`: the ports that should be open, as the cluster reports them. A
+/// failure is only a warning, because the services run anyway.
 pub fn change(site: Result<&dyn Site, Failure>, context: &Context, ports: Option<&v1::OpenPorts>, say: impl FnMut(String)) {
     let line = |change: v1::PlannedChange| {
         let state = if change.sign == OPENS { "open to everybody" } else { "closed" };

@@ -1,15 +1,15 @@
-//! The step by which `disco restore` differs from a bootstrap: the first node gets the backup before the cluster grows.
+//! The one step that `disco restore` adds to a bootstrap: it sends the backup to the first node before more nodes join.
 
 use crate::project::Project;
 use crate::terminal::message::Failure;
 use crate::terminal::text::plain;
 
-/// The step's name in the journal. It begins before the first machine is made, and is done when the cluster has the backup.
+/// The step's name in the journal. The step begins before the first machine is made, and is done when the cluster has the backup.
 const STEP: &str = "restore";
 
 #[derive(Clone)]
 pub struct Backup {
-    /// The name of its cluster.
+    /// The name of the cluster that was backed up.
     pub name: String,
     /// The decrypted file.
     pub content: Vec<u8>,
@@ -38,7 +38,8 @@ impl Project {
         }
     }
 
-    /// Call this before the steps of client.js. A bootstrap must not continue a restore, because services would begin with empty volumes.
+    /// Call this before the steps of client.js. A plain `disco bootstrap` must not continue an interrupted restore, because services would
+    /// begin with empty volumes.
     ///
     /// # Errors
     /// A plain bootstrap finds an unfinished restore, or the journal cannot be written.
@@ -56,8 +57,8 @@ impl Project {
     /// Sends the backup to the cluster, if this is a restore and the backup has not been sent yet. `nodes`: how many nodes the cluster is
     /// going to have.
     ///
-    /// # Errors
-    /// client.js has made no node, or the cluster is neither new nor restored from this backup.
+    /// # Errors client.js has made no node, or the cluster refuses the backup. Only a new cluster, or one that was restored from the same
+    /// backup, accepts it.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(Backup { content, .. }) = self.backup.clone() else { return Ok(()) };
         if self.client()?.is_none() {

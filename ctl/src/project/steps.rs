@@ -21,8 +21,8 @@ pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
 /// `cluster.scale(nodes)`: sends the settings and the wanted number of nodes to the cluster, and waits until that many nodes are ready.
 pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Result<(), Failure> {
     project.send_backup(nodes).await?;
-    // The name of this step does not contain the number of nodes. Otherwise the journal would keep an interrupted scale to three nodes
-    // open, even after a scale to two nodes has succeeded.
+    // The name of this step does not contain the number of nodes. If it did, an interrupted step "scale to 3" would stay unfinished in the
+    // journal, even after a later step "scale to 2" has succeeded.
     project.begin(SCALE)?;
     let outcome = project.kind()?.scale(project, Some(options), nodes).await.map(drop);
     project.end(SCALE, outcome, |()| nodes.to_string())
@@ -31,7 +31,7 @@ pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Resu
 /// `cluster.destroy()`: ends every instance. If the cluster answers, `disco` tells the cluster first. Without that notice, the leader would
 /// replace the terminated instances.
 ///
-/// Returns which machines keep running, one sentence for each.
+/// Returns one message for each machine that keeps running.
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     if project.settled.is_none() {
         return Ok(Vec::new());

@@ -1,7 +1,8 @@
-//! Takes over a cluster that another folder has made, because that folder is lost.
+//! Lets this project folder take over a cluster whose original project folder is lost.
 //!
-//! A person with root's rights on a manager's machine can get an administrator's certificate there, so `disco` can do the same. But it must
-//! never take a cluster by mistake: a person has to confirm it. In a script, `--yes` counts only together with the cluster's id.
+//! Root on a manager's machine can get an administrator's certificate there, and `disco` uses this method. But `disco` must never take over
+//! a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only together with `--take-over`
+//! and the cluster's id.
 
 use crate::folder::context::{ClusterFile, JOURNAL};
 use crate::folder::journal::{Journal, What};
@@ -16,7 +17,7 @@ use std::io::{self, IsTerminal as _};
 /// The step's name in the journal.
 pub const STEP: &str = "take_over";
 
-/// What the person has agreed to on the command line.
+/// What the user has agreed to on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Consent {
     /// `--yes`
@@ -28,7 +29,7 @@ pub struct Consent {
 /// A cluster that was found on the machines of client.js.
 pub struct Stranger {
     pub id: ClusterId,
-    /// `None`: the machines do not tell the name.
+    /// `None`: the machines do not report the name.
     pub name: Option<String>,
     /// The beginning of a sentence about the machines, like "host 10.0.0.1 is a node".
     pub machines: String,
@@ -51,10 +52,9 @@ fn decide(consent: &Consent, id: ClusterId, has_terminal: bool) -> Decision {
 }
 
 impl Project {
-    /// Asks the person whether this folder shall take over the found cluster. Returns the new content of `cluster.json`.
+    /// Asks the user whether this folder should take over the found cluster. Returns the new content of `cluster.json`.
     ///
-    /// # Errors
-    /// The person does not agree, or client.js describes a cluster with another name.
+    /// # Errors The user does not agree, or client.js describes a cluster with another name.
     pub async fn agree_to_take_over(&mut self, stranger: &Stranger) -> Result<ClusterFile, Failure> {
         let (id, own) = (stranger.id, self.settled()?.cluster.clone());
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
@@ -99,12 +99,12 @@ impl Project {
         self.settle(id, cluster, journal)
     }
 
-    /// Whether another folder has made this folder's cluster.
+    /// Whether this folder has taken over its cluster from another folder.
     pub fn has_taken_over(&self) -> bool {
         self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
     }
 
-    /// Tells the person who else may administer the cluster. Call this when the folder has a certificate.
+    /// Warns the user that the lost folder's certificate is still valid. Call this when the folder has a certificate.
     pub fn tell_of_others(&self) {
         self.progress.line(
             "the lost folder's certificate is still valid: `disco ca ls` lists all administrators, and `disco ca revoke NAME` removes one",

@@ -1,5 +1,6 @@
 //! `.disco/hosts.json`: the machines of a `hosts` cluster. `disco` records each machine in this file before it changes the machine, so that
-//! `disco destroy` finds the machine even if client.js no longer lists it. A machine keeps its ordinal as long as it is in this file.
+//! `disco destroy` finds the machine even if client.js no longer lists it. Each machine has a sequence number (its ordinal), which does not
+//! change while the machine is in this file.
 
 use crate::folder::context::Context;
 use crate::install::ssh_config::HostConfig;
@@ -24,7 +25,7 @@ pub struct HostOption {
     pub user: Option<String>,
     pub port: Option<u16>,
     pub host_key: Option<String>,
-    /// The `HostName` of this host in the person's SSH configuration.
+    /// The `HostName` of this host in the user's SSH configuration.
     #[serde(skip)]
     pub host_name: Option<String>,
 }
@@ -41,7 +42,8 @@ pub struct Inventory {
 pub struct Entry {
     pub ordinal: u32,
     pub address: String,
-    /// What `address` stands for in the person's SSH configuration. The other nodes do not know that configuration.
+    /// The real host name, if `address` is an alias in the user's SSH configuration. The other nodes need the real name, because they do
+    /// not have that configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
     /// If `user` or `port` is `None`, the value from the SSH configuration applies.

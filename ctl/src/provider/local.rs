@@ -19,7 +19,7 @@ use std::time::Duration;
 
 /// How many lines of an instance's log an error contains.
 const LOG_LINES_SHOWN: usize = 3;
-/// How many times `scale` starts ended instances again before it gives up.
+/// How many times `scale` restarts stopped instances before it returns an error.
 const REVIVALS_MAX: usize = 3;
 
 pub struct Local;
@@ -70,8 +70,8 @@ fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure
     Ok(())
 }
 
-/// `cluster.start_instance()`: if the cluster does not answer, starts the first instance, and gets this folder an
-/// administrator's certificate if it has none.
+/// `cluster.start_instance()`: if the cluster does not answer, starts the first instance, and obtains an administrator's certificate if
+/// this folder has none.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     project.begin("start_instance")?;
     let outcome = start_first(project).await;
@@ -106,7 +106,7 @@ fn running(project: &mut Project) -> Result<Vec<String>, Failure> {
     Ok(project.seen()?.into_iter().filter(|i| i.state == InstanceState::Running).map(|i| i.id).collect())
 }
 
-/// Gets this folder a certificate through the instance's control.sock.
+/// Obtains a certificate for this folder through the instance's control.sock.
 async fn admit(project: &mut Project, first: &InstanceSeen) -> Result<(), Failure> {
     let socket = control_socket(project, &first.id);
     let gone = |project: &mut Project| Ok(!running(project)?.contains(&first.id));

@@ -16,8 +16,8 @@ use agent::drivers::provider::Provider;
 use agent::model::ids::ClusterId;
 use proto::v1;
 
-/// The `Site` for a provider's kind, as `cluster.json` and client.js name it. An empty kind counts as `local`: a folder that got
-/// its certificate through a control.sock does not know the provider.
+/// The `Site` for a provider's kind, as `cluster.json` and client.js name it. An empty kind counts as `local`: the kind is empty in a
+/// folder that got its certificate through a control.sock, because such a folder does not know the provider.
 ///
 /// # Errors
 /// This `disco` does not know the provider: a newer version of `disco` has written the folder.
@@ -39,8 +39,8 @@ pub fn machines_of(context: &Context, id: ClusterId, cluster: &ClusterFile) -> R
     site_of(&cluster.provider)?.machines(context, id, cluster)
 }
 
-/// Changes to the cluster's resources at the provider that were made without Disco, one line for each change. If the provider does not
-/// answer, this function prints only a warning, because the cluster's own plan does not depend on it.
+/// Returns one line for each change that was made to the cluster's provider resources outside of Disco (drift). If the provider does not
+/// answer, this function prints only a warning, because the cluster's own plan does not depend on the provider's answer.
 pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
     of_folder(context).and_then(|site| site.drift(context)).unwrap_or_else(|failure| warned(out, &failure))
 }

@@ -1,9 +1,9 @@
 //! Checks a listed host before `disco` deletes its data. The host must not be a node of another cluster, or a node of this cluster under a
 //! different address.
 //!
-//! People write the list of hosts by hand, and may list a machine under a new name. The cluster knows nodes by their addresses, so
-//! it would take that machine for a new host with a foreign node on it, and `disco` would delete the data of a working node. Instead, the
-//! node gets the address that the list has now (`hosts/moved.rs`).
+//! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches hosts to nodes by address. Without
+//! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
+//! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/moved.rs`).
 
 use crate::install::machine::Found;
 use crate::provider::inventory::Entry;
@@ -42,8 +42,9 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
     node.address == entry.node_address() && node.state != "left"
 }
 
-/// The cluster's node on this machine, if the cluster knows that node by an address that differs from the entry's. The cluster may list a
-/// joining node before its identity is on its disk. Then the address in its configuration identifies it.
+/// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
+/// Normally the node's id identifies the node. A joining node may not have stored its id yet, so the address in its configuration is used
+/// instead.
 pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,

@@ -1,7 +1,7 @@
 //! Starts a cluster's instances again when no leader answers, for example after a reboot.
 //!
-//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. Instances that a person stopped stay
-//! stopped, unless the cluster gets no majority without them.
+//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. If an administrator has stopped an
+//! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
 
 use crate::cluster::client::TimeLimits;
 use crate::project::Project;
@@ -15,7 +15,7 @@ const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached
 pub struct Again {
     /// How long to wait for a leader's answer after instances were started.
     pub answers_within: Duration,
-    /// Where a person finds the reason if no leader answers.
+    /// Tells the user where to look for the cause if no leader answers.
     pub hint: &'static str,
 }
 

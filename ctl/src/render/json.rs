@@ -57,7 +57,8 @@ pub fn secret(secret: &v1::SecretInfo) -> Value {
     json!({ "name": secret.name, "changed_ms": secret.changed_ms, "used_by": secret.used_by })
 }
 
-/// `value` is text. If the bytes are not UTF-8, `value` is `null` and `hex` has the bytes.
+/// A key and its value. The JSON field `value` is text. If the bytes are not UTF-8, that field is `null`, and the field `hex` has the
+/// bytes.
 pub fn kv(key: &str, value: Option<&[u8]>, version: u64) -> Value {
     let text = value.and_then(|v| std::str::from_utf8(v).ok());
     let mut object = json!({ "key": key, "value": text, "version": version });

@@ -41,7 +41,7 @@ impl Public {
             }
             match (http.ip().is_loopback(), host) {
                 (true, host) if host == "true" || services.len() == 1 => format!("http://{}{port}{path}", http.ip()),
-                // Browsers resolve such names to the person's own machine, whether DNS knows the name or not.
+                // Browsers resolve names that end in `.localhost` to the user's own machine, whether DNS knows the name or not.
                 (true, host) => format!("http://{host}.localhost{port}{path}"),
                 (false, "true") => format!("http://{}{port}", of_node().map_or("?", |(host, _)| host)),
                 (false, host) => format!("http://{host}{port}{path}"),

@@ -12,8 +12,8 @@ const ADDRESSES_SHOWN: usize = 3;
 /// `disco status` shows at most this many services; `service ls` shows all.
 const SCREEN_MAX: usize = 12;
 
-/// The services for `disco status`. If there are more than `SCREEN_MAX`, those with an update or a problem come first, and those after
-/// `SCREEN_MAX` are only counted.
+/// The services for `disco status`. If there are more than `SCREEN_MAX`, services with an update or a problem come first. The table then
+/// shows the first `SCREEN_MAX` services, followed by the number of omitted ones.
 pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let well = |s: &v1::Service| s.roll == "done" && s.healthy == s.desired && s.unplaced.is_empty();
     let mut ordered: Vec<v1::Service> = services.to_vec();

@@ -46,7 +46,7 @@ pub fn blocks(status: &v1::Status, now_ms: u64, paint: Paint) -> Vec<String> {
 fn headline(status: &v1::Status, paint: Paint) -> String {
     let ready = status.nodes.iter().filter(|n| n.state == "ready").count();
     let managers = status.nodes.iter().filter(|n| n.role == "manager").count();
-    // `desired_nodes` does not count nodes that a person started, so the cluster may have more nodes.
+    // `desired_nodes` does not count nodes that were started by hand, so the cluster may have more nodes.
     let nodes = status.nodes.iter().filter(|n| n.state != "left").count().max(status.desired_nodes as usize);
     let counts = format!("{ready} of {nodes} nodes ready");
     let counts = if ready == nodes { paint.green(&counts) } else { paint.yellow(&counts) };
@@ -111,7 +111,8 @@ pub fn instances(instances: &[v1::Instance], nodes: &[v1::Node], paint: Paint) -
     table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// What the cluster has to replace if this node is removed: `leader, 3 tasks`.
+/// Describes the node's role and its number of tasks, for example `leader, 3 tasks`. The cluster has to replace both if the node is
+/// removed.
 pub fn standing(status: &v1::Status, node: &v1::Node) -> String {
     let tasks = status.services.iter().flat_map(|s| &s.tasks).filter(|t| t.wanted && t.node == node.id).count();
     let role = if node.leader { "leader" } else { node.role.as_str() };

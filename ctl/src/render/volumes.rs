@@ -55,7 +55,7 @@ pub struct ListedCopy<'a> {
 pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
-        // After `disco restore`, the newest copy is among the earlier ones, too.
+        // After `disco restore`, `earlier` also contains the newest copy. Filter that copy out, so that it is not listed twice.
         let earlier = place.earlier.iter().filter(|copy| copy.at_ms != place.at_ms);
         all.extend(earlier.map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
         all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
@@ -73,7 +73,7 @@ pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// `n3` or `S3`.
+/// Returns where the copies are stored: the name of a node, like `n3`, or `S3` for a bucket.
 pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'a str {
     if copies.node.is_empty() { "S3" } else { name_of(&copies.node, &status.nodes) }
 }
@@ -100,7 +100,8 @@ fn problem(volume: &v1::Volume) -> Option<&str> {
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
-/// `data.3`: the name of a volume that was given up. The number is needed because several such volumes can have the same name.
+/// Returns a name like `data.3` for a given-up volume (a removed volume whose data still exists). The number is needed because several such
+/// volumes can have the same name.
 pub fn numbered(volume: &v1::Volume) -> String {
     format!("{}.{}", volume.name, volume.number)
 }
@@ -136,7 +137,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     lines.into_iter().map(|(name, value)| format!("{name:<11}  {value}\n")).collect()
 }
 
-/// `volume data on n2 (used by db)`, for questions.
+/// Describes a volume for a confirmation prompt, for example `volume data on n2 (used by db)`.
 pub fn sentence(volume: &v1::Volume, status: &v1::Status) -> String {
     let users = if volume.used_by.is_empty() { "not used".to_owned() } else { format!("used by {}", volume.used_by.join(", ")) };
     format!("volume {} on {} ({users})", volume.name, name_of(&volume.node, &status.nodes))
@@ -147,7 +148,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node)
 }
 
-/// The volumes on a node that were replaced by restored copies. Their data stays until a person deletes it.
+/// Returns the node's old volumes that restored copies have replaced. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
 }

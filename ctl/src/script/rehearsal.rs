@@ -1,7 +1,7 @@
 //! `disco plan` before there is a cluster: runs client.js, and only records the steps that it asks for.
 //!
-//! Nothing is changed. Questions of the script are printed and answered with no. `run` and `fetch` would have real effects, so they
-//! fail with an error that names them.
+//! Nothing is changed. Questions of the script are printed and answered with no. The script functions `run` and `fetch` would have real
+//! effects, so each call to them fails with an error that names the function.
 
 use crate::folder::context::Context;
 use crate::project::options::Options;

@@ -35,8 +35,8 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
         let (Expendable::First(block) | Expendable::Last(block)) = *expendable;
         let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
-        // Leave out one extra line, to make room for the line that says how many are missing. The empty line and the heading above the
-        // entries stay.
+        // Remove one extra line, to make room for the line that says how many lines are missing. Always keep the block's first two lines,
+        // which are an empty line and the heading.
         let kept = block.len().saturating_sub(over + 1).max(2);
         if kept + 1 < block.len() {
             let missing = block.len() - kept;

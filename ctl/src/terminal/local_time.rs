@@ -1,4 +1,4 @@
-//! Times of day in the time zone of the person.
+//! Parses and formats times in the user's time zone.
 
 use time::{Date, Duration, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, format_description::well_known::Iso8601};
 
@@ -30,8 +30,8 @@ impl LocalTime {
         let local = PrimitiveDateTime::new(self.date.unwrap_or(now.date()), self.time);
         let is_yesterday = self.date.is_none() && local > PrimitiveDateTime::new(now.date(), now.time());
         let local = if is_yesterday { local.saturating_sub(Duration::DAY) } else { local };
-        // Summer time may have begun or ended between `local` and now. So `about` may be wrong by an hour, but it is good enough to find
-        // the right offset.
+        // Summer time may have begun or ended between `local` and now. So first estimate the moment with the current offset (`about`). The
+        // estimate may be wrong by an hour, but it is good enough to look up the right offset.
         let about = since_1970(local.assume_offset(now.offset()));
         since_1970(local.assume_offset(zone(about)))
     }

@@ -22,7 +22,8 @@ impl Progress {
     }
 }
 
-/// A line that changes, for work that takes long. Without a terminal, it shows nothing. Dropping it removes the line.
+/// A status line that is redrawn in place during long work. If standard error is not a terminal, nothing is shown. Dropping the `Meter`
+/// erases the line.
 pub struct Meter {
     out: Out,
     is_on: bool,

@@ -1,12 +1,12 @@
-//! Asks questions on the terminal: yes or no, or for a secret.
+//! Asks the user for input on the terminal: a yes/no answer, or a secret.
 
 use super::{message::Failure, out::Out, raw::Raw, text::plain};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
-/// Enough for every valid answer.
+/// The most bytes that are read as an answer. Every valid answer is shorter.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// Returns whether the person answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
+/// Returns whether the user answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
 /// terminal, returns false without asking. Another thread reads the answer, so that `disco` can do other work meanwhile, such as checking
 /// the time limits of a running script.
 ///
@@ -35,7 +35,7 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
 /// whole line. Standard input must be a terminal.
 ///
 /// # Errors
-/// The person has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.
+/// The user has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.
 pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     let what = plain(what);
     let line = smol::unblock(move || {
@@ -50,7 +50,7 @@ pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     line.ok_or_else(|| Failure::negative("nothing was changed"))
 }
 
-/// `None`: the person pressed Ctrl-C or Ctrl-D, or the input has ended.
+/// Collects keys until Enter. Returns `None` if the user pressed Ctrl-C or Ctrl-D, or the input has ended.
 fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     for key in keys {
@@ -60,7 +60,8 @@ fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Ve
             3 | 4 => break,
             // Ctrl-U
             21 => line.clear(),
-            // A letter may have several bytes. All but the first one begin with the bits 10 (RFC 3629).
+            // Backspace deletes one UTF-8 character, which may have several bytes. Every byte after the character's first begins with the
+            // bits `10` (RFC 3629).
             8 | 127 => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
             byte => line.push(byte),
         }

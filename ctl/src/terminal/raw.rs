@@ -3,7 +3,7 @@
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::io::{self, IsTerminal, stdin, stdout};
 
-/// Dropping this restores the terminal.
+/// Keeps the terminal in raw mode. Dropping this value restores the previous settings.
 pub struct Raw(Termios);
 
 impl Raw {

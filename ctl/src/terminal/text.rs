@@ -39,7 +39,7 @@ impl Paint {
         self.with("33", text)
     }
 
-    /// Gives each `number` a colour. There are six colours; after the last one, the first one follows again.
+    /// Colours `text` with one of six colours, which `number` selects (modulo six).
     pub fn one_of(self, number: usize, text: &str) -> String {
         const COLOURS: [&str; 6] = ["36", "33", "32", "35", "34", "31"];
         self.with(COLOURS[number % COLOURS.len()], text)
@@ -65,8 +65,8 @@ fn wanted() -> bool {
     !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
-/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`; they must not move the cursor
-/// or break a table.
+/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`, and control characters in them could move
+/// the cursor or break a table.
 pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
@@ -82,7 +82,7 @@ pub fn age(now_ms: u64, at_ms: u64) -> String {
     }
 }
 
-/// A number of bytes as disco.d.ts writes sizes: `512KiB`, `1.9GiB`.
+/// Formats a number of bytes in the notation that disco.d.ts uses for sizes: `512KiB`, `1.9GiB`.
 pub fn size(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     for (unit, scale) in UNITS {

@@ -1,8 +1,8 @@
-//! A small web server on the person's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
+//! A small web server on the user's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
 //!
-//! Every web page that a person opens can send requests to this machine. The page cannot read the answers, unless its own domain name
-//! resolves to this machine (DNS rebinding). In that case, the requests have that domain name in their `Host` header. So a server at a
-//! loopback address refuses requests for other hosts.
+//! Every web page that the user opens in a browser can send requests to this machine. The page cannot read the answers, unless its own
+//! domain name resolves to this machine (DNS rebinding). In such an attack, the requests have the page's domain name in their `Host`
+//! header. So if this server listens at a loopback address, it refuses every request whose `Host` header names another host.
 
 use crate::terminal::message::Failure;
 use async_io::Async;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// The maximum number of simultaneous connections. Further connections wait until one of them ends.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a client may take for the head of a request.
+/// How long a client may take to send the request line and the headers.
 const HEAD: Duration = Duration::from_secs(10);
 /// How long to pause after accepting a connection has failed.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
@@ -45,7 +45,8 @@ pub async fn serve<H: Handler>(listener: Async<TcpListener>, spawner: &Spawner, 
     accept_each(listener, spawner, CONNECTIONS_MAX, |stream| serve_one(stream, own, handler.clone())).await
 }
 
-/// Runs `carry` for each connection, until the process ends. At most `max` run at the same time; others wait until one of them ends.
+/// Runs `carry` for each connection, until the process ends. At most `max` connections are served at the same time. Further connections
+/// wait until one of them ends.
 pub async fn accept_each<F: Future<Output = ()> + Send + 'static>(
     listener: Async<TcpListener>,
     spawner: &Spawner,
@@ -97,7 +98,7 @@ pub fn answer(status: StatusCode, kind: &'static str, content: impl Into<Bytes>)
     stream(status, kind, Full::new(content.into()).boxed_unsync())
 }
 
-/// An answer whose content follows in pieces.
+/// Builds an answer with a streamed body.
 pub fn stream(status: StatusCode, kind: &'static str, body: Body) -> Answer {
     let mut answer = Response::new(body);
     *answer.status_mut() = status;
@@ -122,7 +123,7 @@ pub mod tests {
         }
     }
 
-    /// Answers requests on a free port, and returns what `client` returns. `client` gets the port.
+    /// Starts a server on a free port, and calls `client` with that port. Returns the result of `client`.
     pub fn with_site<H: Handler, T: Send + 'static>(handler: H, client: impl FnOnce(u16) -> T + Send + 'static) -> T {
         let executor = Arc::new(smol::Executor::new());
         let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port is free");

@@ -1,4 +1,4 @@
-//! A storage with the API of S3, which moto simulates. It accepts every key.
+//! An S3 server for tests, simulated by the Python library moto. The server accepts any access key.
 
 use std::{
     io::{BufRead, BufReader},
@@ -6,7 +6,7 @@ use std::{
 };
 
 const LIBRARY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/lib.sh");
-/// Prints its port, and ends with its standard input.
+/// A Python program that starts moto and prints moto's port. The program ends when its standard input is closed.
 const MOTO: &str = "
 import logging, sys
 from moto.server import ThreadedMotoServer
@@ -39,7 +39,8 @@ impl Storage {
         ureq::put(format!("{url}?policy")).send(policy).expect("moto takes the policy");
     }
 
-    /// An object of that bucket; with an empty key, the list of its objects. `None`: there is no such object.
+    /// Returns an object of the bucket `copies`, or `None` if the object does not exist. If `key` is empty, returns the bucket's list of
+    /// objects.
     pub fn get(&self, key: &str) -> Option<Vec<u8>> {
         let url = format!("{}/copies/{key}", self.endpoint);
         ureq::get(url.trim_end_matches('/')).call().and_then(|mut answer| answer.body_mut().read_to_vec()).ok()

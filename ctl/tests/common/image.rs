@@ -1,4 +1,4 @@
-//! Makes images for tests. They contain busybox.
+//! Makes container images for tests. Each image contains busybox.
 
 use agent::drivers::pki::sha256;
 use serde_json::json;
@@ -8,7 +8,7 @@ use std::{
     process::Command,
 };
 
-/// Writes an archive as `docker save` does. Containers of this image serve a page with this text.
+/// Writes an image archive in the format of `docker save`. A container of this image serves a web page with the text `words`.
 pub fn archive(folder: &Path, words: &str) -> PathBuf {
     let tar = |from: &Path, to: &Path| {
         let packed = Command::new("tar").arg("-cf").arg(to).arg("-C").arg(from).arg(".").status();

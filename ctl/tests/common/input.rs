@@ -7,7 +7,8 @@ use std::{
 
 pub const PASSPHRASE: &str = "correct horse battery";
 
-/// Gives the command one line. Returns what it says on standard error: `Ok` if it succeeds.
+/// Runs the command with `line` as its standard input. Returns the command's standard error, in `Ok` if the command succeeded and in `Err`
+/// otherwise.
 pub fn with_line(mut command: Command, line: &str) -> Result<String, String> {
     let mut child = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().expect("the command starts");
     // The command may fail before it reads.

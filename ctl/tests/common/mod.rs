@@ -1,4 +1,5 @@
-//! A project folder with a real cluster, for tests that also damage it. When dropped, it ends everything that it started.
+//! Provides `Project`, a project folder with a real cluster. Tests may damage this cluster. Dropping a `Project` ends all processes of its
+//! cluster.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub mod bucket;
@@ -197,8 +198,8 @@ impl Project {
 }
 
 /// A clock that counts sleeps of 10 ms. On an idle machine, this clock shows real time. On a busy machine, each sleep ends late, so the
-/// clock runs slow. The timers of the daemons are late by the same amount. So a time limit that is measured with this clock does not depend
-/// on the machine's load.
+/// clock runs slow. The load delays the timers of the daemons by the same amount. So a duration that is measured with this clock does not
+/// depend on the machine's load.
 struct Beat {
     count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -234,7 +235,8 @@ impl Drop for Beat {
 }
 
 /// A client that writes one key after the other and notes which writes were acknowledged. The client stops when this value is dropped, even
-/// if the test fails. Until then, the client's thread keeps the project from being dropped, and so keeps the daemons running.
+/// if the test fails. Stopping matters because the client's thread holds a reference to the project, and the daemons run until the project
+/// is dropped.
 pub struct Writing {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<(Vec<String>, Duration)>>,
@@ -300,7 +302,7 @@ pub fn kill(pid: u32) {
     kill_together(&[pid]);
 }
 
-/// Kills all processes at the same moment. Otherwise the remaining nodes restart the first before the last is killed.
+/// Kills all processes at the same moment. Otherwise the remaining nodes could restart the first process before the last process is killed.
 pub fn kill_together(pids: &[u32]) {
     let _ = Command::new("kill").arg("-9").args(pids.iter().map(u32::to_string)).stderr(Stdio::null()).status();
 }
@@ -311,7 +313,7 @@ pub fn is_running(pid: u32) -> bool {
 }
 
 /// How many times slower than an idle machine the test machine may be. Tests state how long a step takes on an idle machine, and
-/// [`wait_until`] waits this many times as long. The measured times are only printed.
+/// [`wait_until`] waits this many times as long. Tests print the times that they measure, but do not fail because of them.
 pub const SLOWER: u32 = 10;
 
 /// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics with a message that contains `what` and

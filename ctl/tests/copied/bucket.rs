@@ -1,4 +1,6 @@
-//! Copies in S3, which moto simulates. `sigv4-ec2/tests/cloud/s3.rs` tests the signatures: moto cannot check those of lists of folders.
+//! Tests copies (backups) of volumes in an S3 bucket, which the Python library moto simulates.
+//! Request signatures are not checked here, because moto miscalculates the signature of a request that lists a folder.
+//! `sigv4-ec2/tests/cloud/s3.rs` tests the signatures.
 
 use crate::{
     SOON,
@@ -17,7 +19,7 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     fails(&project, &["volume", "backup", "data"], "NoSuchBucket");
     storage.make_bucket();
 
-    // More than one pack.
+    // This file is large enough to fill more than one pack file of the restic repository.
     let photo = noise(20 << 10);
     project.ok(&["volume", "backup", "data"]);
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
@@ -37,7 +39,7 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     }
     assert!(fs::read(target.path().join("data/photo")).is_ok_and(|restored| restored == photo));
 
-    // The copies are deleted with the data of their volume, and those of other volumes stay.
+    // Deleting the data of a volume also deletes its copies. The copies of other volumes stay.
     project.ok(&["volume", "backup", "old"]);
     let numbered = format!("data.{}", volumes(&project)[0]["number"]);
     project.ok(&["volume", "rm", "data", "--yes"]);

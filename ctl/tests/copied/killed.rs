@@ -1,6 +1,7 @@
-//! Kills a node, the copying process or the leader at a random moment of a copy, a move or a restore.
+//! Kills a node, the copying process or the leader at a random moment while a volume is being copied, moved or restored.
 //!
-//! Nine rounds have each combination once. After each round the service must run with sound data, and the command must work again.
+//! Nine rounds cover all combinations of these three victims and three operations. After each round, the service must run with intact data.
+//! If the kill made the command fail, the command must succeed when it is repeated.
 
 use crate::{
     SOON,
@@ -14,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The processes of all nodes that have this word in their command line, each with the address of its node.
+/// Finds the processes, on all nodes, whose command line contains `word`. Returns the node's address and the process id for each.
 fn processes(project: &Project, word: &str) -> Vec<(String, u32)> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let named = all.filter(|pid: &u32| text(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()).contains(word));
@@ -29,13 +30,14 @@ fn lines(volume: &Path) -> String {
     fs::read_to_string(volume.join("a")).expect("the volume has the file")
 }
 
-/// Two writers would repeat a number, and a damaged copy would lack one.
+/// Checks that the lines in the volume's file are numbered 1, 2, 3 and so on. If two tasks had written at the same time, a number would be
+/// repeated. If a copy were damaged, a number would be missing.
 fn check_numbers(volume: &Path) {
     let wrong = lines(volume).lines().zip(1..).position(|(line, number)| !line.trim_start().starts_with(&format!("{number} ")));
     assert_eq!(wrong, None, "a wrong line in {}", volume.display());
 }
 
-/// Waits until all nodes are back, no work is left, and one task writes.
+/// Waits until all nodes are back, no copy, move or restore is pending, and exactly one task writes to the volume.
 fn settle(project: &Project) {
     project.wait_for_managers(3, SOON);
     let is_calm = || {
@@ -72,7 +74,8 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
             }
         };
 
-        // Each step has a process of its own. The kill comes soon after the chosen one has begun.
+        // Each step of the operation runs in a new `__copy` process. Wait until the process of step number `children` has started, and kill
+        // the victim shortly afterwards.
         let (began, mut command, mut seen) = (Instant::now(), project.spawn(args), Vec::new());
         let has_begun = || {
             seen.extend(processes(&project, "__copy"));

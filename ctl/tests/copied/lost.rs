@@ -1,4 +1,6 @@
-//! `on_loss`: the daemon of the volume's node hangs, and its service runs on. The runner must end it before the copy takes over.
+//! Tests the volume option `on_loss`, which replaces the volume of a lost node with the volume's newest copy (backup).
+//! In this test, the daemon on the volume's node hangs, but the service's task keeps running. The runner must end this task before the
+//! cluster replaces the volume. Otherwise two tasks would write at the same time.
 
 use crate::{
     SOON,
@@ -22,7 +24,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     project.ok(&["volume", "backup", "data"]);
     let (old, task, number) = (folder_of(&project, "data"), project.tasks("db").remove(0), volumes(&project)[0]["number"].clone());
 
-    // Without its program, the provider cannot replace the daemon that hangs.
+    // Rename the node's `discod` executable, so that the provider cannot restart the hanging daemon.
     let instance = project.instance_at(&task.address);
     let (program, away) = (instance.join("discod"), instance.join("discod.away"));
     fs::rename(&program, &away).expect("the instance has its own program");

@@ -1,4 +1,5 @@
-//! Copies the volume of a running service to another node, loses the volume's node, and goes on with the copy. Only root can run containers.
+//! Tests copies (backups) of volumes. The test in this file copies the volume of a running service to another node. Then it kills the
+//! volume's node, and checks that the service continues with the copy. The nodes run containers, so the tests need root.
 
 mod bucket;
 #[path = "../common/mod.rs"]
@@ -19,8 +20,9 @@ use std::{fs, path::PathBuf, time::Duration};
 
 const SOON: Duration = Duration::from_secs(40);
 
-/// `db` writes each number to one file and then to the other. So at every moment, the files have the same number of lines, or the first one
-/// has one more. Each line names its task, so a later task cannot write a lost line again.
+/// The service `db` appends numbered lines to two files: each line first to `a`, then to `b`. So at every moment, `a` has as many lines as
+/// `b`, or one more. Each line contains the id of the task that wrote it. So if a line is lost, a later task cannot hide the loss by
+/// writing the same line again.
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -31,11 +33,11 @@ export function configure(cluster) {
 }
 "#;
 
-/// The number of lines that the running service has written to both files.
+/// Returns the numbers of lines in the files `a` and `b` of the running service.
 fn written(project: &Project) -> Option<(usize, usize)> {
     let task = project.tasks("db").pop().filter(|task| task.pid != 0)?;
     let lines = |name: &str| fs::read_to_string(format!("/proc/{}/root/data/{name}", task.pid)).ok().map(|text| text.lines().count());
-    // The second file first: meanwhile, the service writes on.
+    // The service keeps writing during these reads. Read `b` before `a`, so that `b` never seems longer than `a`.
     let second = lines("b")?;
     Some((lines("a")?, second))
 }
@@ -68,7 +70,7 @@ fn fails(project: &Project, args: &[&str], words: &str) {
     assert!(!output.status.success() && text(&output.stderr).contains(words), "{args:?}: {}", text(&output.stderr));
 }
 
-/// Three nodes, and `db` writes to its volume.
+/// Creates a cluster of three nodes, and waits until the service `db` writes to its volume.
 fn writing() -> Project {
     let project = Project::new();
     let folder = tempfile::tempdir().expect("a temporary folder");
@@ -93,14 +95,14 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let (lost, copies) = (volume["node"].as_str().expect("a node id").to_owned(), &volume["copies"][0]);
     assert!(copies["node"] != lost.as_str() && copies["at_ms"].as_u64().is_some() && copies["problem"].is_null(), "{volume}");
 
-    // Another volume from the copy shows that all files are of one moment.
+    // Restore the copy as a second volume, and check that both files were copied at the same moment.
     project.ok(&["volume", "restore", "data", "--as", "old"]);
     let path = folder_of(&project, "old");
     let lines = |name: &str| fs::read_to_string(path.join(name)).expect("the copy has the file").lines().count();
     let (first, second) = (lines("a"), lines("b"));
     assert!(first >= at_first && first - second <= 1, "{first} and {second} lines, {at_first} before the copy");
 
-    // An earlier copy, by the time that the list shows.
+    // Restore the earlier of the two copies. `--at` selects it by the time that `disco volume copies` shows.
     let listed = project.ok(&["volume", "copies", "data"]);
     let [_, earlier, _] = listed.lines().collect::<Vec<_>>()[..] else { panic!("there are two copies: {listed}") };
     project.ok(&["volume", "restore", "data", "--as", "older", "--at", earlier.split("  ").next().expect("a time")]);
@@ -108,7 +110,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     assert!((at_first..=first).contains(&older) && folder_of(&project, "older").join("deleted").exists(), "{older} lines");
     fails(&project, &["volume", "restore", "data", "--at", "1d", "--yes"], "no copy from that time or before");
 
-    // Without its program, the node stays away.
+    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
     let address = project.tasks("db")[0].address.clone();
     let program = project.instance_at(&address).join("discod");
     let away = program.with_extension("away");
@@ -120,7 +122,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);
     wait_until(SOON, "the service to go on with the copy", goes_on, || project.tell());
 
-    // The node returns with its own data, which nobody uses.
+    // The node returns. It still has the old volume, but no task uses that volume.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());

@@ -1,4 +1,4 @@
-//! The options of copies, a move, and `restore --from`.
+//! Tests the options for copies (backups) of a volume, `disco volume move`, and `disco volume restore --from`.
 
 use crate::{SOON, common::wait_until, declare, fails, folder_of, noise, volumes, writing, written};
 use std::{fs, time::Instant};
@@ -15,7 +15,7 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     assert!(project.ok(&["status"]).contains("volume data was not copied: `backup.before` has failed"), "{}", project.tell());
     let (rows, old) = (noise(1536), folder_of(&project, "data"));
     fs::write(old.join("rows"), &rows).expect("the disk works");
-    // A program of `disco exec` is paused too.
+    // A backup pauses the service's task for a moment. It must also pause a program that `disco exec` has started in that task.
     let write = ["db", "/busybox", "sh", "-c", "while :; do echo >>/data/c; echo >>/data/z; /busybox usleep 100; done"];
     let mut exec = project.command(&["exec"]).args(write).spawn().expect("disco starts");
     wait_until(SOON, "the program to write", || old.join("z").exists(), || project.tell());
@@ -29,7 +29,8 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     let [first, second] = ["c", "z"].map(|name| fs::metadata(seen.join(name)).expect("the copy has the file").len());
     assert!(first == second || first == second + 1, "{first} and {second} lines");
 
-    // The volume moves to the node that has its copies, so the cluster makes another copy without being asked.
+    // Move the volume to the node that stores its copies. Volume and copies are then on the same node, so the cluster must make a new copy
+    // on another node by itself.
     let keeper = volumes(&project)[0]["copies"][0]["node"].as_str().expect("a node id").to_owned();
     let began = Instant::now();
     project.ok(&["volume", "move", "data", &keeper, "--yes"]);

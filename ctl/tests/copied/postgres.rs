@@ -1,4 +1,5 @@
-//! PostgreSQL under load, in a container: copies that were made with a pause are sound, and others are not.
+//! Tests copies (backups) of the volume of a PostgreSQL container under load. If the cluster pauses the service for the copy, every copy
+//! must be consistent. Without the pause, some copy must be broken.
 
 use crate::{
     SOON,
@@ -12,7 +13,8 @@ use std::{
     time::Instant,
 };
 
-/// `client` makes the load. It also starts PostgreSQL with each restored copy, which it finds in a folder of the node.
+/// The service `client` generates the load. The test also uses `client` to check each restored copy: the test moves the copy into a folder
+/// that `client` mounts, and starts PostgreSQL on it there.
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -24,9 +26,11 @@ export function configure(cluster) {
 }
 "#;
 
-/// Four clients transfer money. Checkpoints are frequent, so that a short copy meets as many as a long copy of a large database does.
+/// Four clients transfer money. They also request frequent checkpoints. So as many checkpoints happen during this short copy as during the
+/// long copy of a large database.
 const LOAD: &str = "echo 'checkpoint;' >/tmp/checkpoint; exec pgbench -n -c 4 -R 100 -T 100000 -b tpcb-like@10 -f /tmp/checkpoint@1";
-/// Each transfer adds the same amount to four tables.
+/// Starts PostgreSQL on a restored copy and compares the sums of four tables. Each transfer adds the same amount to all four tables, so the
+/// sums are equal in a consistent copy.
 const CHECK: &str = "cd /shared/copy && rm postmaster.pid && echo \"select count(*) as transfers, sum(delta) = all (values \
     ((select sum(abalance) from pgbench_accounts)), ((select sum(tbalance) from pgbench_tellers)), \
     ((select sum(bbalance) from pgbench_branches))) as sound from pgbench_history\" | \
@@ -74,10 +78,10 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     }
     println!("{copies} copies of PostgreSQL in {:.1?}; the last one has {transfers} transfers", began.elapsed());
 
-    // Otherwise the loop above would not prove that the pause helps.
+    // Now turn the pause off, and check that a copy breaks. Without this check, the loop above would not prove that the pause helps.
     project.write("cluster.js", &script("0"));
     project.ok(&["apply", "--yes"]);
-    // Only an answer of PostgreSQL shows that a copy is broken: `disco exec` may fail for other reasons.
+    // Treat a copy as broken only if PostgreSQL itself reports the problem, because `disco exec` may fail for other reasons.
     let is_answer = |why: &String| ["sound = ", "FATAL", "PANIC", "ERROR"].iter().any(|word| why.contains(word));
     let broken = (1..=40).find_map(|round| Some((round, try_copy(&project, &shared, copies + round).err().filter(is_answer)?)));
     let (round, why) = broken.expect("40 copies without a pause are all sound");

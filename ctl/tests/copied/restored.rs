@@ -1,4 +1,5 @@
-//! `disco backup` and `disco restore`. The old cluster keeps running, which is the worst that its nodes can do.
+//! Tests `disco backup` and `disco restore`. The old cluster keeps running during the restore. That is the hardest case, because its nodes
+//! could interfere with the new cluster.
 
 use crate::{
     SOON,
@@ -25,7 +26,7 @@ export function configure(cluster) {
 }
 "#;
 
-/// A folder for a cluster of two nodes, with the files that cluster.js names.
+/// Creates a project folder for a cluster of two nodes, with the files that cluster.js refers to.
 fn folder(image: &Path) -> Project {
     let project = Project::new();
     let client = fs::read_to_string(project.path().join("client.js")).expect("the folder has it");
@@ -44,7 +45,8 @@ fn refused(project: &Project, args: &[&str], line: &str, words: &str) {
     assert!(said.contains(words), "{args:?}: {said}");
 }
 
-/// `age` reads the passphrase only from a terminal.
+/// Decrypts a backup with the program `age`. `age` reads the passphrase only from a terminal, so it runs inside `script`, which provides
+/// one.
 fn opened_by_age(file: &Path) -> ClusterBackup {
     let mut command = Command::new("script");
     command.args(["-qec", r#"age -d -o "$FILE.plain" "$FILE""#, "/dev/null"]).env("FILE", file);
@@ -67,7 +69,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     old.write("cluster.js", &script);
     old.ok(&["apply", "--yes"]);
     old.ok(&["service", "scale", "web", "2"]);
-    // The file has several chunks, and travels in several pieces.
+    // These large values make the backup file big enough to have several encrypted chunks, and to be sent in several messages.
     let value = hex::encode(noise(30));
     ["a", "b"].iter().for_each(|key| drop(old.ok(&["kv", "set", key, &value])));
     old.ok(&["volume", "backup", "data"]);
@@ -83,7 +85,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     let id = opened_by_age(&path).state.cluster;
     assert!(said.contains(&format!("s3://copies/lab/{id}/cluster.age")), "{said}");
     wait_until(SOON, "the backup in the bucket", || storage.get(&format!("lab/{id}/cluster.age")).is_some(), || old.tell());
-    // This copy is newer than the file.
+    // Copy the volume again after the backup file was written. The restore must use this newer copy.
     fs::write(folder_of(&old, "data").join("photo"), "later").expect("the disk works");
     old.ok(&["volume", "backup", "data"]);
 
@@ -99,7 +101,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     refused(&new, &restore, PASSPHRASE, "the backup is of cluster `example`");
     assert!(!new.path().join(".disco").exists());
 
-    // The restore is interrupted when the first node runs.
+    // Interrupt the restore: client.js throws an error after it has started the first node.
     new.write("client.js", &client.replace("await cluster.scale", "throw new Error('cut'); await cluster.scale"));
     refused(&new, &restore, PASSPHRASE, "cut");
     new.write("client.js", &client);

@@ -1,18 +1,20 @@
-//! A volume with a size is copied, moved, restored, imported and deleted.
+//! Tests a volume that has a size limit (the option `size`): the test copies, moves, restores, imports and deletes it. Such a volume is a
+//! file that contains a file system, mounted through a loop device.
 
 use crate::{SOON, common::Project, common::wait_until, declare, fails, folder_of, noise, volumes, writing, written};
 use std::fs;
 
-/// How many loop devices have a file of this project.
+/// Counts the loop devices whose backing file is in this project's folder.
 fn loop_devices(project: &Project) -> usize {
     let devices = fs::read_dir("/sys/block").expect("sysfs is mounted").flatten();
     let files = devices.filter_map(|device| fs::read_to_string(device.path().join("loop/backing_file")).ok());
-    // The path lacks its beginning if the mount that it was opened on is gone.
+    // Compare only the folder's name, not its full path. If the backing file was opened through a mount that no longer exists, the kernel
+    // shows only the end of the path.
     let folder = project.path().file_name().expect("the folder has a name").to_string_lossy();
     files.filter(|file| file.contains(&*folder)).count()
 }
 
-/// Waits until the service writes to a volume of this size that has more than these lines.
+/// Waits until the volume has a size of `mib` MiB and the service has written more than `lines` lines. Returns the number of lines.
 fn goes_on(project: &Project, mib: u64, lines: usize) -> usize {
     let has_size = || fs::metadata(folder_of(project, "data")).is_ok_and(|file| file.is_file() && file.len() == mib << 20);
     wait_until(SOON, "the volume to have its size", has_size, || project.tell());
@@ -26,7 +28,8 @@ fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     let project = writing();
     let (lines, photo) = (written(&project).expect("it runs").1, noise(5 << 10));
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
-    // This copy would take longer than a task waits for it.
+    // Start a very slow copy, then change the volume's size. The task is down during the change, so the change must not wait for this copy
+    // to finish.
     declare(&project, r#"cluster.backups({ rate: "64KiB" });"#);
     let (mut copy, lock) = (project.spawn(&["volume", "backup", "data"]), folder_of(&project, "data").with_file_name(".data.1.lock"));
     wait_until(SOON, "the copy to begin", || lock.exists(), || project.tell());

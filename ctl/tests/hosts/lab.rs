@@ -1,4 +1,4 @@
-//! Test machines with a real sshd, and a project whose scripts list them.
+//! Provides simulated machines that run a real sshd, and a project folder whose hosts.js lists these machines.
 
 use crate::common::{Project, text};
 use std::{
@@ -12,7 +12,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud/machine");
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/examples/hosts");
 
-/// Test machines, and a project whose scripts list them. When this value is dropped, all machines end.
+/// The simulated machines and the project folder of one test. When this value is dropped, all machines end.
 pub struct Lab {
     pub folder: tempfile::TempDir,
     pub project: Project,
@@ -71,7 +71,7 @@ impl Lab {
         settings["address"].as_str().expect("a machine has an address").to_owned()
     }
 
-    /// Starts a machine again with another last number of its address, and changes hosts.js.
+    /// Restarts a machine at a new IP address, whose last number is `last`. Also updates hosts.js.
     pub fn change_address(&self, number: usize, last: &str) {
         let (name, former, new) = (format!("m{number}"), self.listed(number), format!("{}.{last}", self.net));
         let listen = format!("s/^ListenAddress .*/ListenAddress {new}/");
@@ -86,7 +86,7 @@ impl Lab {
         self.start(number);
     }
 
-    /// Checks that nothing of Disco is on a machine that is not a node: no files, no user and no process.
+    /// Checks that the machine has no files, no user and no process of Disco. Tests call this for machines that must not be nodes.
     pub fn is_clean(&self, number: usize) {
         let look = "ls -d /etc/disco /var/lib/disco* /usr/local/lib/disco /usr/local/bin/* /etc/systemd/system/disco* 2>/dev/null; id -un disco 2>/dev/null; \
                     for exe in /proc/[0-9]*/exe; do readlink $exe; done | grep discod";
@@ -99,7 +99,7 @@ impl Lab {
         key.split(' ').take(2).collect::<Vec<_>>().join(" ")
     }
 
-    /// Writes the example scripts as they are shipped, with these machines in their list.
+    /// Writes the unchanged example scripts, and a hosts.js that lists this lab's machines.
     pub fn write_scripts(&self) {
         for name in ["client.js", "cluster.js"] {
             self.project.write(name, &fs::read_to_string(Path::new(EXAMPLE).join(name)).expect("the example exists"));

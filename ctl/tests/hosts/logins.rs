@@ -1,4 +1,4 @@
-//! Tests with which keys and settings `disco` logs in to machines.
+//! Tests which SSH keys and settings `disco` uses to log in to machines.
 
 use crate::common::{text, wait_until};
 use crate::lab::{Lab, SOON};
@@ -22,7 +22,8 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
         lab.is_clean(number);
     };
 
-    // This machine has doas, and the list contains the fingerprint of its host key. The simulated systemd is new enough for delegation.
+    // This machine has doas, and hosts.js contains the fingerprint of its host key. The simulated systemd is new enough to delegate control
+    // groups to a service.
     let public = lab.folder.path().join("m1/host_key.pub");
     let output = Command::new("ssh-keygen").arg("-lf").arg(&public).output().expect("ssh-keygen runs");
     write_one(1, "admin", text(&output.stdout).split(' ').nth(1).map(String::from));
@@ -45,7 +46,7 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     assert!(lab.machine(&["run", "m1", "sh", "-c", unit::REMOVAL]).status.success());
     assert_eq!(lab.machine_ok(&["run", "m1", "id", "-un", "disco"]), "disco\n");
 
-    // The list has no host key for this machine. `disco` does not log in, and prints the key that the machine shows.
+    // hosts.js has no host key for this machine. `disco` does not log in, and prints the key that the machine shows.
     write_one(2, "root", None);
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains("is unknown; it has SHA256:"), "{words}");
@@ -117,7 +118,8 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     assert!(refused.contains("`disco` does not know `%C`"), "{refused}");
     fs::remove_file(ssh.join("config")).expect("the file exists");
 
-    // Machines without a way to become root, without systemd, and with a user who does not accept our key.
+    // `disco` must report three more problems: the user cannot become root, the machine has no systemd, and the user's account does not
+    // accept our key.
     write_one(3, "admin", Some(lab.host_key(3)));
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains("neither with sudo nor with doas"), "{words}");

@@ -1,4 +1,4 @@
-//! The project folder of a cluster is lost, or its machines get other addresses.
+//! Tests how a user recovers a cluster on existing machines after its project folder was lost, or after its machines got new addresses.
 
 use crate::common::input::{PASSPHRASE, with_line};
 use crate::common::wait_until;
@@ -12,7 +12,8 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     lab.ok(&["kv", "set", "kept", "yes"]);
     let cluster = lab.project.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id").to_owned();
 
-    // Only those files of the folder are left that a person has in a repository. A script must not take the cluster by mistake.
+    // Delete `.disco/`, so that the folder has only the files that a user keeps in version control. Now `disco bootstrap --yes` must refuse
+    // to take over the cluster unless `--take-over` names it. Otherwise a script could take over a cluster by mistake.
     fs::remove_dir_all(lab.project.path().join(".disco")).expect("the folder existed");
     lab.project.write("cluster.js", "export function configure() {}");
     let command = format!("disco bootstrap --yes --take-over {cluster}");
@@ -29,7 +30,7 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     let status = lab.project.status().expect("the cluster answers");
     assert!(status["services"].as_array().is_some_and(|services| services.len() == 1), "{status}");
 
-    // One machine gets another address, then both do while the cluster does not run.
+    // First, one machine gets a new address. Then both machines get new addresses while the cluster is stopped.
     let ids = |lab: &Lab| {
         let nodes = lab.project.status().expect("the cluster answers")["nodes"].as_array().cloned().expect("the status lists nodes");
         let mut ids: Vec<String> = nodes.iter().map(|node| node["id"].to_string()).collect();

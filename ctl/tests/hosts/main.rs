@@ -19,7 +19,7 @@ use std::{
 
 #[test]
 fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
-    // These machines run Debian's own systemd, which tests whether our unit works with it.
+    // These machines run Debian's own systemd, so this test also checks that our unit file works with the real systemd.
     let lab = Lab::new(&[&["--systemd", "real"] as &[_]; 3]);
     let began = Instant::now();
     lab.ok(&["bootstrap", "--yes"]);
@@ -65,7 +65,8 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["scale", "3"]);
     lab.are_nodes(3);
 
-    // One machine is off. `disco bootstrap` names it, and its node comes back by itself once the machine is on.
+    // One machine is off. `disco bootstrap` fails with an error that names this machine. The machine's node comes back by itself once the
+    // machine is on.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     let words = lab.refused(&["bootstrap", "--yes"]);
@@ -73,8 +74,8 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.start(3);
     wait_until(SOON, "the node to be ready again", || lab.nodes("ready").len() == 3, || lab.tell());
 
-    // The list also contains a machine under a second name, but getaddrinfo(3) returns the same address for both names. The machine's node
-    // must stay as it is.
+    // Add one of the machines to hosts.js a second time, under another name that resolves to the same address. `disco bootstrap` must
+    // refuse this, and must not change the machine's node.
     let hosts = fs::read_to_string(lab.project.path().join("hosts.js")).expect("the file exists");
     let renamed = format!("0x7f{}", lab.address(2).strip_prefix("127").expect("the machine has a loopback address"));
     let second = format!(", {{ address: '{renamed}', user: 'admin', host_key: '{}' }}];", lab.host_key(2));
@@ -113,7 +114,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.ok(&["bootstrap", "--yes"]);
     lab.ok(&["kv", "set", "kept", "yes"]);
 
-    // The first machine is empty now, the others are off, and this folder has no certificate. A second cluster must not be created.
+    // The first machine is empty now, the others are off, and this folder has no certificate. So `disco bootstrap` cannot find out that the
+    // cluster exists. It must fail and not create a second cluster.
     lab.machine_ok(&["remove", "m1"]);
     lab.start(1);
     lab.write_scripts();
@@ -136,7 +138,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.are_nodes(3);
     assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n", "the cluster must be the same");
 
-    // One machine is gone for good. `disco scale` removes its node, names the machine, and does not wait for it again.
+    // One machine is gone for good. `disco scale` removes its node and reports that it cannot log in to the machine. A second `disco scale`
+    // does not wait for the machine either.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     for _ in 0..2 {
@@ -203,7 +206,7 @@ fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     let (program, processes) = look();
     assert_eq!(program, digest(&older));
 
-    // The daemon may not choose the program: root would run it.
+    // The daemon's user must not be able to choose the runner's executable, because the runner runs as root.
     let as_daemon = format!("{} /usr/local/bin/discod runner --renew /run/disco/runner.sock", unit::AS_NODE);
     let copied = "cp /usr/local/bin/discod /tmp/discod && echo >>/tmp/discod && chmod 755 /tmp/discod";
     lab.machine_ok(&["run", "m1", "sh", "-c", copied]);

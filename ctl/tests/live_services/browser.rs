@@ -1,4 +1,4 @@
-//! `disco metrics` and `disco ui` on a real cluster, and the page in a real browser.
+//! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of `disco ui` in a real browser.
 
 use crate::common::{Project, wait_until};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// `chatty` writes a line that would become an element of the page if the page took it for HTML.
+/// The service `chatty` logs a line that contains an HTML tag. The web page must show this line as text, and not interpret it as HTML.
 const SERVICES: &str = "
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -21,7 +21,7 @@ export function configure(cluster) {
   cluster.service('db', { command: ['/bin/sleep', '1000'], replicas: 2 });
 }\n";
 
-/// A program that serves until it is dropped, and the first line that it printed.
+/// A server process, which is killed when this value is dropped. `line` is the line of its output that says where it listens.
 struct Server {
     child: Child,
     line: String,
@@ -39,7 +39,7 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The browser is a child of ChromeDriver, and would outlive it.
+        // Kill the whole process group, because the browser is a child of ChromeDriver and would outlive it.
         let _ = Command::new("kill").args(["-KILL", "--", &format!("-{}", self.child.id())]).status();
         let _ = self.child.wait();
     }
@@ -127,7 +127,7 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
         assert_eq!(fits, true, "the page fits into {width} points");
         browser.picture(&format!("{width}-{scheme}"));
     }
-    // Another program on this machine does not know the address.
+    // The page's URL contains a random part, which other programs on this machine do not know. A request without that part must fail.
     let other = url.rsplit_once("/").and_then(|(url, _)| url.rsplit_once('/')).expect("the URL has a path").0;
     let refused = ureq::get(format!("{other}/state")).call().expect_err("the address lacks its random part");
     assert!(matches!(refused, ureq::Error::StatusCode(404)), "{refused}");

@@ -1,5 +1,5 @@
-//! Tests programs that run in the environment of a task (`disco exec`), copies of files to and from that environment (`disco cp`), and
-//! connections to the ports of tasks (`disco forward`).
+//! Tests three commands: `disco exec` runs a program in the environment of a task, `disco cp` copies files to and from that environment,
+//! and `disco forward` connects to a port of a task.
 
 use crate::{
     common::{DISCO, Project},
@@ -76,7 +76,7 @@ fn a_port_of_a_private_service_is_reachable_on_this_machine() {
 #[test]
 fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
     let project = up();
-    // All words after the task belong to the program, so `--dir` cannot be the last one.
+    // `disco exec` passes all arguments after the task to the program, so `--dir` cannot be appended. Use `DISCO_DIR` instead.
     let disco = |args: &[&str]| {
         let mut command = Command::new(DISCO);
         command.env("DISCO_DIR", project.path()).args(args);

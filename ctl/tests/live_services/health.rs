@@ -1,4 +1,4 @@
-//! `disco metrics --health` on a real cluster. The client is curl, so it shares no code with the server.
+//! Tests `disco metrics --health` on a real cluster. The client is curl, so it shares no code with the server.
 
 use crate::common::{Project, wait_until};
 use std::{
@@ -36,14 +36,14 @@ fn call(address: &str, method: &str, service: &str) -> Process {
     ]);
     curl.arg(format!("http://{address}/grpc.health.v1.Health/{method}")).stdin(Stdio::piped()).stdout(Stdio::piped());
     let mut call = Process(curl.spawn().expect("curl is installed"));
-    // gRPC's header of five bytes, then field 1 with its length.
+    // Encode the request by hand: the five bytes of the gRPC header, then protobuf field 1 (its tag, its length and the service's name).
     let length = u8::try_from(service.len()).expect("the name is short");
     let request = [&[0, 0, 0, 0, length + 2, 0x0a, length], service.as_bytes()].concat();
     call.0.stdin.take().expect("it is a pipe").write_all(&request).expect("curl reads the request");
     call
 }
 
-/// The status in the call's next message. `None`: the call has ended.
+/// Returns the status in the call's next message, or `None` if the call has ended.
 fn next(call: &mut Process) -> Option<u8> {
     let (mut header, answer) = ([0; 5], call.0.stdout.as_mut()?);
     answer.read_exact(&mut header).ok()?;

@@ -30,7 +30,7 @@ fn a_program_runs_in_a_new_task_of_a_service_which_is_removed_afterwards() {
     declare(&project, &format!("cluster.service('app', {{ command: ['sh', '-c', 'echo $MODE; exec sleep 5'], replicas: 0, {env} }})"));
     project.ok(&["bootstrap", "--yes"]);
     let run = |args: &[&str]| {
-        // All words after the service belong to the program, so `--dir` cannot be the last one.
+        // `disco run` passes all arguments after the service to the program, so `--dir` cannot be appended. Use `DISCO_DIR` instead.
         let mut command = Command::new(DISCO);
         command.env("DISCO_DIR", project.path()).arg("run").args(args).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
         let mut child = command.spawn().expect("disco starts");

@@ -24,7 +24,7 @@ use std::{
 };
 use tasks::{Task, nodes_of};
 
-/// Time limit for one step on a quiet machine.
+/// Time limit for one step on an idle machine.
 const SOON: Duration = Duration::from_secs(15);
 
 fn up() -> Project {
@@ -117,7 +117,8 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     down(&project);
 }
 
-/// A silent node is lost after 5 s, and its tasks move 5 s later. When the node comes back, it stops the tasks that were moved.
+/// The cluster marks an unresponsive node as lost after 5 s, and starts replacements for its tasks on other nodes 5 s later. When the node
+/// comes back, it stops its old tasks.
 #[test]
 fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     let project = up();
@@ -173,8 +174,8 @@ impl Drop for Monitor {
     }
 }
 
-/// The cluster may replace a copy after this function has listed the copy and before it sends the request. So if too few copies answer, the
-/// function repeats the count until the list stays the same.
+/// Counts the copies that answer now. The cluster may replace a copy after this function has listed it, but before the function has sent
+/// its request. So if too few copies answer, the function counts again until the list of copies stops changing.
 fn answering_now(project: &Project) -> usize {
     let (mut best, mut before) = (0, Vec::new());
     loop {

@@ -1,4 +1,4 @@
-//! The cluster posts its problems to a web server outside, also after its leader was killed.
+//! Tests that the cluster posts notices about its problems to an external web server, even if its leader is killed meanwhile.
 
 use crate::common::{Project, kill, wait_until};
 use serde_json::Value;
@@ -52,7 +52,7 @@ impl Receiver {
         self.bodies.lock().expect("no test has panicked").clone()
     }
 
-    /// How often the problem `about` is in the list `begun` or `ended` of all received notices.
+    /// Counts how often the received notices mention the problem `about` in the given list, which is `begun` or `ended`.
     fn count(&self, list: &str, about: &str) -> usize {
         let is_it = |problem: &&Value| problem["about"] == about;
         self.received().iter().flat_map(|body| body[list].as_array().expect("a list").iter().filter(is_it).collect::<Vec<_>>()).count()
@@ -84,12 +84,12 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
         let leader = project.leader_instance().expect("the cluster has a leader");
         kill(project.pid(&leader).expect("the leader runs"));
     };
-    // No node has so much memory.
+    // Cause a problem: this service needs more memory than any node has.
     project.write("cluster.js", &script(&receiver.url, "cluster.service('huge', { command: ['/bin/true'], memory: '900GiB' })"));
     project.ok(&["apply", "--yes", "--no-wait"]);
     kill_leader();
     wait_until(SOON, "a notice of the problem", || receiver.count("begun", ABOUT) == 1, || project.tell());
-    // The cluster records a notice only after the receiver has answered.
+    // The cluster records a notice as delivered only after the receiver has answered.
     let recorded = || project.status().is_some_and(|status| status["problems"].as_array().is_some_and(|problems| problems.len() == 1));
     wait_until(SOON, "only this problem", recorded, || project.tell());
 

@@ -1,4 +1,5 @@
-//! The test cloud with machines, and a project folder with the AWS example.
+//! Provides a simulated AWS cloud whose instances run as test machines, and a project folder with the AWS example scripts. The cloud
+//! consists of moto, an AWS simulator, behind a proxy that can add delays and faults (see `scripts/cloud`).
 
 use crate::running::Running;
 use serde_json::Value;
@@ -69,7 +70,7 @@ impl Cloud {
     }
 }
 
-/// A replacement for the program of arm64 machines, which these tests do not have: an ELF header (elf(5)) and zeros after it.
+/// Returns a fake `discod` for arm64 machines: an ELF header (elf(5)) followed by zeros. These tests have no real arm64 build.
 pub fn for_arm64() -> Vec<u8> {
     let mut header = vec![0; 64 * 1024];
     header[..8].copy_from_slice(&[0x7f, b'E', b'L', b'F', 2, 1, 1, 0]);
@@ -89,7 +90,7 @@ impl<'a> Project<'a> {
         Project::of(cloud, "aws")
     }
 
-    /// `example`: a folder in `scripts/examples`.
+    /// Creates a project from the scripts in `scripts/examples/<example>`.
     pub fn of(cloud: &'a Cloud, example: &str) -> Project<'a> {
         let folder = tempfile::tempdir().expect("a temporary folder");
         for name in ["client.js", "cluster.js"] {
@@ -102,7 +103,8 @@ impl<'a> Project<'a> {
         Project { cloud, folder, disco: env!("CARGO_BIN_EXE_disco").into() }
     }
 
-    /// Uses another `disco` than the one under test, with the `discod` beside it.
+    /// Makes the project use this `disco` executable instead of the one that was built with the test. It uses the `discod` in the same
+    /// folder.
     pub fn with(self, disco: &Path) -> Project<'a> {
         Project { disco: disco.to_owned(), ..self }
     }

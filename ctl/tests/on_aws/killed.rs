@@ -1,9 +1,9 @@
-//! Kills the leader while it launches a machine. The next leader must not launch, and pay for, a second one.
+//! Kills the leader while it launches a machine. The next leader must not launch a second machine, which would cost money.
 
 use crate::cloud::{Cloud, Project};
 use std::{collections::BTreeSet, time::Duration};
 
-/// Time limit for one step, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step, on a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
 
 #[test]
@@ -13,7 +13,8 @@ fn a_leader_that_dies_during_a_launch_causes_no_additional_machine() {
     let text = project.read("cluster.js").replace("provider });", "provider, max_launches_per_hour: 1000 });");
     project.write("cluster.js", &text);
     project.ok(&["bootstrap", "--yes"]);
-    // New instances become visible late. Until then, only the client token keeps the next leader from launching another one.
+    // Make new instances appear in EC2's listings only after a delay. During this delay, only the launch's client token (EC2's idempotency
+    // key) prevents the next leader from launching a duplicate.
     cloud.order("POST", "/settings", r#"{"lag": 5}"#);
     let rounds: usize = std::env::var("DISCO_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
     // Count the launches of all rounds together: a leader may repeat the launch of one round when the next round has already begun.

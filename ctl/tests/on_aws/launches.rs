@@ -1,5 +1,5 @@
-//! Measures the memory of a leader of the release build while it launches three machines in the test cloud. `memprof/budgets.toml` has the
-//! limit. DISCO_BIN must name the folder of the release build: `scripts/test aws` sets it.
+//! Measures how much memory the leader takes while it launches three machines in the test cloud. The leader runs the release build.
+//! `memprof/budgets.toml` has the limit. DISCO_BIN must name the folder of the release build: `scripts/test aws` sets it.
 
 use crate::cloud::{Cloud, Project};
 use memprof::{Budgets, Measured, Sampler};
@@ -36,7 +36,8 @@ fn mega(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// Process id of the only `discod` that is installed on a machine. The command line of its script executor is different.
+/// Returns the process id of the daemon on the cluster's only machine. The function compares the whole command line, so it does not find
+/// the daemon's script executor, which runs the same program.
 fn daemon() -> u32 {
     let installed = |pid: &u32| {
         let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

@@ -1,7 +1,8 @@
-//! Tests that root follows no links that a node's user has put into the node's folder.
+//! Tests that root does not follow symbolic or hard links that the daemon's Unix user has placed in the node's data folder.
 //!
-//! The daemon runs as that user, so a compromised daemon can create anything in that folder. `disco` and user-data scripts work there as
-//! root. Neither may change `/etc/theirs`, to which the links lead.
+//! A compromised daemon can create anything in that folder. `disco` and the user-data scripts also work in that folder, with root's
+//! privileges. The test creates links to `/etc/theirs`, which belongs to root, and checks that neither `disco` nor the scripts change
+//! anything there.
 
 use crate::{
     SOON,
@@ -9,10 +10,11 @@ use crate::{
 };
 use std::fs;
 
-/// Creates a folder that belongs to root. A file in it has the same name as the program that nodes keep.
+/// Creates the folder `/etc/theirs` for root. The file in it has the same name as the executable that a node keeps in its `artifacts`
+/// folder.
 const VICTIM: &str = "digest=$(ls /var/lib/disco/artifacts); mkdir -p /etc/theirs; echo secret >/etc/theirs/$digest; chmod 700 /etc/theirs; \
     chmod 600 /etc/theirs/$digest";
-/// Prints who may use the folder and its file, the file's digest, and the number of files.
+/// Prints the owner and mode of `/etc/theirs` and of its file, the file's digest, and the number of files.
 const LOOK: &str = "cd /etc/theirs && stat -c '%U:%G %a' . * && sha256sum <$(ls | head -n 1) && ls -A | wc -l";
 
 const FOLDER: &str = "as_node 'rm -rf artifacts; ln -s /etc/theirs artifacts'";
@@ -22,7 +24,8 @@ const HARD_LINK: &str = "as_node 'rm -rf artifacts; mkdir artifacts'; ln /etc/th
 const COMES_AND_GOES: &str = "as_node 'while [ ! -e over ]; do rm -rf artifacts; mkdir artifacts; rm -rf artifacts; \
     ln -s /etc/theirs artifacts; done' >/dev/null 2>&1 </dev/null &";
 
-/// Links in pairs: the first is for `disco` on the first node, the second for the user-data script on the second node.
+/// Pairs of commands that create links. The first command of a pair attacks `disco` on the first node. The second command attacks the
+/// user-data script on the second node.
 const PLANTED: [[&str; 2]; 3] = [[FOLDER, FOLDER], [FILE, HARD_LINK], [HARD_LINK, COMES_AND_GOES]];
 
 /// Runs the user-data script again, but only if the test's metadata service is configured. Otherwise the script would send requests to the
@@ -49,7 +52,7 @@ fn root_follows_no_link_that_the_nodes_user_put_into_the_nodes_folder() {
     assert!(before.iter().all(|seen| seen.starts_with("root:root 700\nroot:root 600\n") && seen.ends_with("\n1\n")), "{before:?}");
 
     for [for_disco, for_user_data] in PLANTED {
-        // The folder has lost its certificate, so `disco` connects over SSH again.
+        // Delete the certificate in the project folder, so that `disco bootstrap` has to log in to the first node over SSH again.
         plant(&cloud, &first, for_disco);
         fs::remove_file(project.disco_folder().join("admin.crt")).expect("the certificate existed");
         project.ok(&["bootstrap", "--yes"]);

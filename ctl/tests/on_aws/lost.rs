@@ -1,4 +1,4 @@
-//! The project folder and the SSH key of a cluster are lost.
+//! Tests that the owner of the AWS account can take over a cluster after its project folder and its SSH key were lost.
 
 use crate::cloud::{Cloud, Project};
 use serde_json::Value;
@@ -18,7 +18,8 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(said.contains(&format!("it has {id}")), "{said}");
     assert!(!project.disco_folder().exists(), "the person can still choose another name");
 
-    // The challenge does not reach the machine, so the machine knows as little as an attacker at its address would.
+    // `disco` checks the machine's identity: it sends a secret challenge through EC2 Instance Connect, and the machine must return it. Here
+    // the proxy drops the challenge. So the machine cannot answer, just like an attacker at the machine's address.
     cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "pretend"}"#);
     let said = project.refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("cannot prove that it is this instance"), "{said}");
@@ -37,7 +38,7 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert_eq!(parameters(&project), parameters(&lost));
     assert!(cloud.seen("StopInstances").is_empty());
 
-    // The machines disagree about the CA, as they do if a hijacked one poses as a manager.
+    // Give one machine a different CA certificate, as a hijacked machine that poses as a manager would have. The takeover must fail.
     cloud.prints(&project.instances()[0].id, "echo other >/var/lib/disco/ca.crt");
     let said = Project::new(&cloud).refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("does not trust the CA of"), "{said}");

@@ -1,5 +1,5 @@
-//! Tests clusters in the test cloud, from an empty account to a healthy cluster and back. Each running instance is a simulated machine with
-//! an sshd that runs its user-data. Needs root.
+//! Tests clusters in the test cloud, from an empty account to a healthy cluster and back. Each running instance is a simulated machine,
+//! which has an sshd and runs the instance's user-data script. Needs root.
 
 #[path = "../common/bucket.rs"]
 mod bucket;
@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step, on a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
 
 #[test]
@@ -39,7 +39,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let again = project.ok(&["bootstrap", "--yes"]);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "{again}");
 
-    // Every node keeps the program for the other architecture, whether `disco` or the leader launched its machine.
+    // Every node stores a `discod` executable for the other CPU architecture, whether `disco` or the leader launched its machine.
     let kept = "sha256sum /var/lib/disco/artifacts/*";
     for instance in project.instances() {
         let listed = cloud.prints(&instance.id, kept);
@@ -64,7 +64,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("all three are back", SOON, || project.ready_managers() == 3);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "the instances must be repaired, not replaced");
 
-    // A drain moves the address too. When the drain has ended, the address stays where it is.
+    // Draining the node that has the public address moves the address too. When the drain has ended, the address stays where it is.
     let drained = holder().expect("a machine has the address");
     let nodes = project.status().expect("the cluster answers")["nodes"].as_array().cloned().unwrap_or_default();
     let name = nodes.iter().find(|node| node["instance"] == drained).and_then(|node| node["name"].as_str()).expect("the machine is a node");
@@ -72,7 +72,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != drained));
     let before = holder();
     project.ok(&["node", "drain", "--off", name]);
-    // An election does not move it either. Each new leader asks EC2 where the address is.
+    // An election does not move the address. Each new leader asks EC2 where the address is.
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&project.leader().expect("the status could be read"));
     project.until("a new leader has looked", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
@@ -88,7 +88,8 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.ok(&["apply", "--yes"]);
     assert!(!project.ssh_is_open_to_all() && project.ok(&["plan"]).contains("nothing to change"));
 
-    // Ports are open to everybody only while a service is public there. `disco plan` names those that `disco apply` opens or closes.
+    // A port is open to all addresses only while a public service uses it. `disco plan` lists the ports that `disco apply` will open or
+    // close.
     let open = || {
         let groups = cloud.client().describe_security_groups(std::slice::from_ref(&group), &[]).expect("EC2 answers");
         let of_everybody = groups[0].ingress.iter().filter(|rule| rule.peer == Peer::Ipv4("0.0.0.0/0".into()));

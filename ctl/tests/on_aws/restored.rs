@@ -1,4 +1,4 @@
-//! All machines and the project folder of a cluster are lost. Only its bucket is left.
+//! Tests the restore of a cluster that has lost all its machines and its project folder. Only the backups in its S3 bucket are left.
 
 use crate::{
     SOON,
@@ -19,7 +19,8 @@ export function configure(cluster) {
 
 #[test]
 fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
-    // The moto of the test cloud checks signatures, and computes those of lists of folders wrongly. So the bucket is in another one.
+    // The test cloud's moto (the AWS simulator) checks signatures, but miscalculates the signature of a request that lists a folder. So the
+    // bucket is in a second moto, which checks no signatures.
     let (cloud, storage, files) = (Cloud::start(), Storage::start(), tempfile::tempdir().expect("a temporary folder"));
     storage.make_bucket();
     let script = SCRIPT.replace("ENDPOINT", &storage.endpoint);
@@ -45,7 +46,8 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     let restore = ["restore", "cluster.age", "--yes"];
     let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the old cluster still has a machine");
     assert!(said.contains("must not run twice") && !project.disco_folder().exists(), "{said}");
-    // The test cloud ends a machine some time after the call. Until then, its node could launch another one.
+    // The test cloud terminates a machine only some time after the request. Meanwhile, the machine's node could launch a replacement. So
+    // stop the daemon first.
     let machine = lost.instances().remove(0).id;
     assert_eq!(cloud.prints(&machine, "systemctl stop disco && echo stopped"), "stopped\n");
     cloud.client().terminate_instances(&[machine]).expect("EC2 terminates the instance");

@@ -1,7 +1,8 @@
 //! Tests the example `site` as its visitors see it: by name, by HTTPS, and from another network.
 //!
-//! The test cloud and pebble, the certificate authority, run in a network of their own, where ports 80 and 443 are free. The visitor has
-//! another network. A cable connects both, and `road` passes connections on to the cluster's public address, as the internet does.
+//! The test cloud and pebble, the certificate authority, run in their own network namespace, where ports 80 and 443 are free. The visitor
+//! runs in a second network namespace, and a veth pair (a virtual cable) connects the two. The function `road` takes the role of the
+//! internet: it forwards the visitor's connections to the cluster's public address.
 
 use crate::{
     SOON,
@@ -19,7 +20,7 @@ use std::{
 const TEST: &str = "site::the_example_site_shows_its_page_by_https_after_a_bootstrap";
 const INSIDE: &str = "DISCO_SITE_INSIDE";
 const NAME: &str = "example.org";
-/// The end of the cable at the cloud's side.
+/// The address of the cloud's end of the veth pair.
 const CLOUD: &str = "10.99.0.1";
 
 fn sh(script: &str, arguments: &[&str]) {
@@ -27,12 +28,13 @@ fn sh(script: &str, arguments: &[&str]) {
     assert!(done.expect("there is a shell").success(), "{script} {arguments:?}");
 }
 
-/// Whether this process is in the cloud's network. If not, runs the test there, and panics if it fails.
+/// Returns whether this process runs in the cloud's network namespace. If it does not, this function first runs the test in a child process
+/// in such a namespace, and panics if the test fails there.
 fn inside() -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
     }
-    // There is no internet inside, so install what the test cloud needs before.
+    // The namespace has no internet access, so install the test cloud's dependencies first.
     sh("cd \"$1\"; ./up </dev/null >/dev/null; ./machine prepare", &[concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud")]);
     let folder = tempfile::tempdir().expect("a temporary folder");
     let hosts = folder.path().join("hosts");
@@ -45,7 +47,7 @@ fn inside() -> bool {
     false
 }
 
-/// A process in a network of its own, which a cable connects to this one.
+/// A process in its own network namespace. A veth pair connects that namespace to the cloud's namespace.
 struct Visitor(Child);
 
 impl Visitor {
@@ -60,7 +62,7 @@ impl Visitor {
         visitor
     }
 
-    /// What the visitor sees who trusts only this issuer.
+    /// Fetches `url` from the visitor's namespace, trusting only certificates from `issuer`. Returns the page, or curl's error message.
     fn browse(&self, issuer: &Path, url: &str) -> String {
         let mut command = Command::new("nsenter");
         command.args(["-t", &self.0.id().to_string(), "-n", "curl", "-sS", "--noproxy", "*", "--max-time", "10", "--cacert"]).arg(issuer);
@@ -77,7 +79,7 @@ impl Drop for Visitor {
     }
 }
 
-/// Passes connections on, for as long as the test runs.
+/// Forwards connections from `from` to `to`, for as long as the test runs.
 fn road(from: SocketAddr, to: SocketAddr) {
     let copy = |mut from: TcpStream, mut to: TcpStream| {
         // A connection may end at any time.
@@ -105,7 +107,8 @@ fn the_example_site_shows_its_page_by_https_after_a_bootstrap() {
     project.write("cluster.js", &script.replace("provider })", &format!("provider, certificates: {authority} }})")));
     println!("{}", project.ok(&["bootstrap", "--yes"]));
 
-    // The person sets the A record of the name. The machines have no DNS server, so they read it from a file.
+    // A real user would now set the A record of the site's name. The test machines have no DNS server, so write the address to their
+    // `/etc/hosts`.
     for instance in project.instances() {
         cloud.prints(&instance.id, &format!("echo {CLOUD} {NAME} >>/etc/hosts"));
     }
@@ -115,7 +118,8 @@ fn the_example_site_shows_its_page_by_https_after_a_bootstrap() {
     }
     let issuer = project.disco_folder().join("issuer.pem");
     project.until("pebble answers", SOON, || pebble.issuer().is_some_and(|root| fs::write(&issuer, root).is_ok()));
-    // The machines share the address 127.0.0.1, so the one with port 80 may have another port than 443, to which it would redirect.
+    // Request the page directly by HTTPS, and do not test the redirect from HTTP. All machines listen on 127.0.0.1, so the node that got
+    // port 80 may not have got port 443, and would redirect to a different port.
     let mut seen = String::new();
     project.until("the page appears by HTTPS", SOON, || {
         seen = visitor.browse(&issuer, &format!("https://{NAME}/"));

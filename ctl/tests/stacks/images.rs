@@ -1,7 +1,7 @@
-//! Makes the images that the stacks name.
+//! Makes stand-ins for the container images that the Compose files in this folder use.
 //!
-//! A test cannot fetch public images. So `scripts/tools stacks` makes one image with databases and other servers of Debian. Each image here
-//! has these programs, the scripts in `images/stand-in`, and the settings of the real image in `images/images.json`.
+//! A test cannot fetch public images. So `scripts/tools stacks` makes one base image with Debian's databases and other servers. Each
+//! stand-in consists of this base image, the scripts in `images/stand-in`, and the real image's settings from `images/images.json`.
 
 use crate::common::{Project, text};
 use agent::drivers::pki::sha256;
@@ -15,7 +15,7 @@ use std::{
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks/images");
 const PATH: &str = "PATH=/usr/local/bin:/usr/lib/postgresql/15/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// Links for programs that the real images have at other paths.
+/// Symbolic links (target, link) that put programs at the paths where the real images have them.
 const LINKS: [(&str, &str); 5] = [
     ("/stand-in/cron.sh", "cron.sh"),
     ("/stand-in/healthcheck.sh", "usr/local/bin/healthcheck.sh"),
@@ -49,7 +49,7 @@ impl Blob {
     }
 }
 
-/// Gives the cluster all images.
+/// Builds all stand-in images and pushes them to the cluster.
 pub fn push(project: &Project) {
     let tools = env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS is the folder in which `scripts/tools stacks` has made an image");
     let programs = PathBuf::from(tools).join("images/stacks.tar");
@@ -81,7 +81,7 @@ pub fn push(project: &Project) {
         }
         let archive = folder.path().join("image.tar");
         pack(&image, &archive);
-        // The cluster has the layer with the programs already, so the archive lacks it.
+        // The cluster has the layer with the programs already, so the archive does not need to contain that layer.
         project.ok(&["image", "push", name, &archive.display().to_string()]);
     }
 }
@@ -115,7 +115,7 @@ fn layer_of(archive: &Path) -> Blob {
     };
     let config: Value = serde_json::from_slice(&tar("-xOf", "config.json")).expect("the file has JSON");
     let digest = config["rootfs"]["diff_ids"][0].as_str().expect("the image has a layer").to_owned();
-    // Mode, owner, size, date, time and name.
+    // `tar -tv` prints the mode, owner, size, date, time and name.
     let line = text(&tar("-tvf", "layer.tar"));
     let bytes = line.split_whitespace().nth(2).and_then(|size| size.parse().ok()).expect("tar prints the size");
     Blob { digest, bytes }

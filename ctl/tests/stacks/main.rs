@@ -1,6 +1,7 @@
-//! Runs the Compose files in this folder together on a cluster of three nodes, and checks what the first lines of each file promise.
+//! Runs the Compose files in this folder together on a cluster of three nodes, and checks the acceptance criteria in the comment at the top
+//! of each file. The services of one Compose file are called a stack.
 //!
-//! The nodes run containers, so the test needs root. `images.rs` says what takes the place of the public images.
+//! The nodes run containers, so the test needs root. `images.rs` explains the stand-ins that replace the public images.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -25,7 +26,7 @@ use std::{
 };
 
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/stacks");
-/// The name of a Compose file, and what checks its promises.
+/// The name of a Compose file, and the function that checks its acceptance criteria.
 type Stack = (&'static str, fn(&Stacks));
 const STACKS: [Stack; 9] = [
     ("vault", single::vault_keeps_its_data),
@@ -39,7 +40,7 @@ const STACKS: [Stack; 9] = [
     ("flows", stacked::flows_share_the_work),
 ];
 const SOON: Duration = Duration::from_secs(10);
-/// The user of the folders of `media`.
+/// The Unix user id that owns the folders of the stack `media`.
 const PERSON: u32 = 1000;
 
 /// The cluster on which the stacks run.
@@ -75,7 +76,7 @@ impl Stacks {
         Stacks { project, addresses }
     }
 
-    /// The answer of a public port. `None`: there is none.
+    /// Sends an HTTP request to a public port. Returns `None` if there is no answer.
     fn ask(&self, address: &str, port: u16, method: &str, path: &str, body: &str) -> Option<Page> {
         let mut stream = TcpStream::connect((address, port)).ok()?;
         stream.set_read_timeout(Some(SOON)).ok()?;
@@ -88,7 +89,7 @@ impl Stacks {
         Some(Page { status, head: head.to_owned(), body: body.to_owned() })
     }
 
-    /// Waits until each node answers at a public port with such a page.
+    /// Waits until every node answers at this public port with a page that `is_right` accepts.
     fn all_show(&self, port: u16, path: &str, what: &str, is_right: impl Fn(&Page) -> bool) {
         for address in &self.addresses {
             let last = RefCell::new(String::new());
@@ -137,7 +138,8 @@ impl Stacks {
         self.project.task_pids(service).into_values().collect()
     }
 
-    /// Checks that no task of these services had to start twice. Their programs end if what they need does not answer their first call.
+    /// Checks that no task of these services had to start twice. Each of their programs exits if a service that it needs does not answer
+    /// the first call. So a restart would mean that the task was started too early.
     fn started_once(&self, services: &[&str]) {
         let status = self.project.status().expect("the cluster answers");
         let events = status["events"].as_array().expect("a list");
@@ -208,14 +210,15 @@ fn a_killed_node_loses_nothing(stacks: &Stacks) {
     wait_until(SOON, "both workers to run again", || workers() == 2, || stacks.project.tell());
 }
 
-/// Kills the node of a worker for good. The new worker's process must start on another node, even if its database was on the lost one.
+/// Permanently kills the node of one task of the service `flows-worker`. A new task must start on another node, even if the stack's
+/// database was on the killed node.
 fn workers_of_a_lost_node_start_elsewhere(stacks: &Stacks) {
     let project = &stacks.project;
     project.wait_for_managers(3, SOON);
     let workers = project.tasks("flows-worker");
     let has_database = |task: &&tasks::Task| project.tasks("flows-database").iter().any(|db| db.node == task.node);
     let lost = &workers.iter().min_by_key(has_database).expect("workers run").address;
-    // Without its program, the node stays dead.
+    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
     let program = project.instance_at(lost).join("discod");
     fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");
     kill_together(&project.processes_of(lost));

@@ -1,4 +1,4 @@
-//! The name server of the stacks, and a client that asks it.
+//! Checks the stack in `names.yaml`, which runs a DNS server. This file also contains a small DNS client, and a second DNS server.
 
 use crate::{Stacks, single::udp};
 use std::{
@@ -7,7 +7,7 @@ use std::{
     thread,
 };
 
-/// What the other name server answers.
+/// The address that the second DNS server (`other_server`) returns for every name.
 const ELSEWHERE: [u8; 4] = [198, 51, 100, 9];
 
 pub fn names_are_answered(stacks: &Stacks) {
@@ -23,10 +23,12 @@ pub fn names_are_answered(stacks: &Stacks) {
     }
     let log = stacks.project.ok(&["logs", "names-filter"]);
     assert!(log.contains("query[A] printer.home from "), "{log}");
-    // The nodes of this test have loopback addresses, which cannot reach a container. So the visitor seems to be the node.
+    // The nodes of this test have loopback addresses, which cannot reach a container. So the container sees the queries as coming from its
+    // node, and not from a loopback address.
     assert!(!log.contains("from 127."), "{log}");
 
-    // The machine and the other stacks ask another name server. The public port 53 must not take these questions.
+    // The machine and the other stacks send their queries to a second DNS server. The stack's public port 53 must not intercept these
+    // queries.
     let server = other_server().expect("port 53 of this machine is free").to_string();
     let answer = udp(&server, 53, &question("printer.home")).expect("an answer for the node");
     assert!(answer.ends_with(&ELSEWHERE), "{answer:?}");
@@ -34,7 +36,7 @@ pub fn names_are_answered(stacks: &Stacks) {
     assert!(answer.contains("198.51.100.9"), "{answer}");
 }
 
-/// Starts a name server at this machine's address, which ends with the test. It has the same answer for each name.
+/// Starts a DNS server at this machine's address. The server runs until the test ends, and gives the same answer for every name.
 fn other_server() -> io::Result<IpAddr> {
     let probe = UdpSocket::bind(("0.0.0.0", 0))?;
     // This sends nothing: the kernel only chooses the address from which it would send.
@@ -50,7 +52,8 @@ fn other_server() -> io::Result<IpAddr> {
     Ok(address)
 }
 
-/// Repeats the question. If it is about an IPv4 address (type 1), the answer follows (RFC 1035, section 4).
+/// Builds the reply to a DNS query. The reply repeats the question. If the question asks for an IPv4 address (type 1), an answer record
+/// follows (RFC 1035, section 4).
 fn answer(question: &[u8]) -> Vec<u8> {
     let is_known = question.ends_with(&[0, 1, 0, 1]);
     let mut message = [&question[..2], &[0x81, 0x80, 0, 1, 0, is_known.into(), 0, 0, 0, 0], &question[12..]].concat();
@@ -64,7 +67,7 @@ fn answer(question: &[u8]) -> Vec<u8> {
 
 /// A request for the IPv4 address of a name (RFC 1035, section 4).
 fn question(name: &str) -> Vec<u8> {
-    // Number, flags (recursion is desired), one question, no answers.
+    // The header: query id, flags (recursion is desired), one question, no answers.
     let mut message = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];
     for label in name.split('.') {
         message.push(label.len() as u8);
@@ -74,7 +77,7 @@ fn question(name: &str) -> Vec<u8> {
     message
 }
 
-/// By TCP, a message begins with its length.
+/// Sends a DNS query over TCP and returns the reply. Over TCP, each message begins with its length.
 fn by_tcp(address: &str, message: &[u8]) -> Option<Vec<u8>> {
     let mut stream = TcpStream::connect((address, 53)).ok()?;
     stream.write_all(&(message.len() as u16).to_be_bytes()).and_then(|()| stream.write_all(message)).ok()?;

@@ -1,4 +1,4 @@
-//! Stacks of one service.
+//! Checks the stacks (Compose files) that have only one service.
 
 use crate::{PERSON, SOON, Stacks, common::wait_until};
 use std::{net::UdpSocket, time::Duration};
@@ -8,7 +8,7 @@ pub fn vault_keeps_its_data(stacks: &Stacks) {
     stacks.post(8081, "/items", "first");
     stacks.project.ok(&["service", "restart", "vault-vault"]);
     stacks.all_contain(8081, "/items", "first");
-    // The image has a check, which now fails. So the task is started again, with a new folder for temporary files.
+    // The file `/tmp/broken` makes the image's health check fail. So the node restarts the task, which gets a new `/tmp` without that file.
     let before = stacks.pids("vault-vault");
     stacks.output("vault-vault", "touch /tmp/broken");
     let replaced = || stacks.pids("vault-vault").iter().all(|pid| *pid != 0 && !before.contains(pid));
@@ -28,13 +28,13 @@ pub fn media_runs_as_its_user(stacks: &Stacks) {
     assert!(udp(&task.address, 7359, b"who?\n").is_some_and(|answer| String::from_utf8_lossy(&answer).contains("media server")));
 }
 
-/// The answer to a datagram.
+/// Sends a UDP datagram and returns the answer.
 pub fn udp(address: &str, port: u16, message: &[u8]) -> Option<Vec<u8>> {
     let socket = UdpSocket::bind(("0.0.0.0", 0)).ok()?;
     socket.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
     socket.connect((address, port)).ok()?;
     let mut answer = vec![0; 4096];
-    // A datagram may get lost.
+    // A datagram may get lost, so try up to ten times.
     (0..10).find_map(|_| socket.send(message).and_then(|_| socket.recv(&mut answer)).ok()).map(|length| {
         answer.truncate(length);
         answer

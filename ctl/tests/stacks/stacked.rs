@@ -1,4 +1,4 @@
-//! Stacks of several services, which need each other.
+//! Checks the stacks (Compose files) that have several services that depend on each other.
 
 use crate::{
     SOON, Stacks,
@@ -12,7 +12,7 @@ pub fn blog_finds_its_database_again(stacks: &Stacks) {
     stacks.all_contain(8082, "/", "My site");
     // Only the services of this stack can use the name `db`.
     stacks.fails("vault-vault", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
-    // Neither the container's own address nor a port of a node leads to it.
+    // Other stacks cannot reach the database at its container's IP address either, and no node exposes the database's port.
     let address = stacks.output("blog-db", "busybox ip -4 -o address show scope global | busybox awk '{ print $4 }' | busybox cut -d/ -f1");
     let connect = format!("socat -u OPEN:/dev/null TCP4:{address}:3306,connect-timeout=2");
     stacks.output("blog-db", &connect);
@@ -45,7 +45,7 @@ pub fn gateway_follows_its_routes(stacks: &Stacks) {
         (0..count).filter_map(|_| stacks.ask(first, 8080, "GET", "/hello", "")).map(|page| page.body).collect()
     };
     wait_until(SOON, "both copies to answer in turn", || copies(2).len() == 2, || stacks.project.tell());
-    // The link skips a task that does not answer, also before the cluster knows that the task has ended.
+    // Connections from the proxy to `hello` must skip a task that does not answer, even before the cluster knows that the task has ended.
     let killed = stacks.pids("gateway-hello")[0];
     kill(killed);
     wait_until(SOON, "the copy to be gone", || !Path::new(&format!("/proc/{killed}")).exists(), String::new);
@@ -80,7 +80,8 @@ pub fn files_are_shared(stacks: &Stacks) {
     );
     let volumes = stacks.project.ok(&["volume", "ls"]);
     assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume binds the cache to a node: {volumes}");
-    // `disco plan` shows how long the cluster waits for `db` now, if the file says something else.
+    // Check that the cluster uses the `stop_grace_period` of `db`: change the value in the file, and `disco plan` must show the old and new
+    // timeouts.
     let file = stacks.project.path().join("files.yaml");
     let text = fs::read_to_string(&file).expect("this test made the file");
     stacks.project.write("files.yaml", &text.replace("stop_grace_period: 1m", "stop_grace_period: 2m"));

@@ -1,4 +1,5 @@
-//! One node in a control group of 16 MB, with a script and more connections than it can serve: it must refuse some and survive.
+//! Runs one node in a control group with a memory limit of 16 MB. The node gets a memory-hungry script, and more connections than it can
+//! serve. It must refuse some connections and survive.
 //!
 //! This scenario makes a control group, so it needs cgroup v2 and the right to create groups, as in the virtual machine of
 //! `scripts/footprint`.
@@ -38,14 +39,15 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let group = Group::make()?;
     // One node only: other nodes would share the group's memory.
     let cluster = Cluster::init_for_one(bin_dir)?;
-    // `disco bootstrap` starts the node. A process inherits the group of the process that starts it, so the node's memory counts there.
+    // `disco bootstrap` starts the node. A process inherits the group of the process that starts it, so the node's memory is charged to
+    // this group.
     group.inside(|| cluster.disco(&["bootstrap", "--yes"]))??;
     let status = cluster.wait_for("its one node", |status| status.leader_node().is_some_and(|node| node.state == "ready"))?;
     let node = status.leader_node().expect("just seen").clone();
     let pid = cluster.process_of(&node)?;
     group.cap()?;
-    // Ignore an error here. If the project folder is in memory (tmpfs), its files take half of the memory limit, and the node ends the
-    // script at once.
+    // Ignore an error here, because the node may have too little memory to run the script at all. This happens if the project folder is in
+    // memory (tmpfs), where its files take half of the memory limit.
     let _ = cluster.apply(GREEDY_JS);
 
     let [ca, certificate, key] = cluster.admin_files()?;
@@ -75,7 +77,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(vec![Outcome { phase: PHASE, who: node.instance.unwrap_or_default(), measured, note }])
 }
 
-/// The control group. Dropping it first moves its remaining processes to the top group, then removes it.
+/// The control group. Dropping this value moves the group's remaining processes to the top group, and then removes the group.
 struct Group(PathBuf);
 
 impl Group {
@@ -92,7 +94,7 @@ impl Group {
         fs::write(&path, text).map_err(|error| file_error("write", &path, &error))
     }
 
-    /// Runs `work` as a member of the group, so that the processes it starts are in the group.
+    /// Moves this process into the group while `work` runs, so that the processes that `work` starts are in the group too.
     fn inside<T>(&self, work: impl FnOnce() -> T) -> Result<T, ScenarioError> {
         // In this file, 0 means the process that writes to it.
         self.write("cgroup.procs", "0")?;

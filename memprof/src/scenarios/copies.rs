@@ -1,4 +1,4 @@
-//! Measures the nodes' memory while they copy a volume, read the copy back and restore it, and again afterwards.
+//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and restore it. Measures it again afterwards.
 //!
 //! The volume is on the leader's node. That is the worst case, because all data passes through the leader too.
 
@@ -14,7 +14,7 @@ use std::{
 pub(super) const PHASE: &str = "node-that-copies";
 pub(super) const AFTER: &str = "after-copies";
 
-/// The size of the two large files together. This fills several packs of the repository.
+/// The size of the two large files together. This fills several pack files of the backup repository.
 const MEGABYTES_IN_CI: usize = 100;
 const SMALL_FILES: usize = 5_000;
 
@@ -25,7 +25,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;
     let (copied, seen) = watch::during(&cluster.dir(), || {
-        // Make two copies: the node reads the first copy back, and loads the first copy's index when it makes the second.
+        // Make two copies, because they need memory for different things. The node verifies the first copy by reading it back. For the
+        // second copy, it loads the index of the first.
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "restore", "data", "--as", "restored"])
@@ -48,7 +49,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(outcomes)
 }
 
-/// Writes a file that begins like a database, another large one, and many small ones.
+/// Writes two large files and many small files. One of the large files begins with the header of an SQLite database.
 fn fill(folder: &Path, megabytes: u64) -> io::Result<()> {
     let noise = File::open("/dev/urandom")?;
     let write =

@@ -1,4 +1,4 @@
-//! Repeated deploys: earlier versions must leave no process, file or memory behind.
+//! Deploys new versions of a service repeatedly. Earlier versions must not leave processes, files or memory behind.
 
 use super::{GIVEN_BACK_AFTER, Outcome, ScenarioError, lowest, repeated, with_rest};
 use crate::{Sampler, cluster::Cluster};
@@ -14,12 +14,15 @@ pub(super) const PHASE: &str = "deploys";
 const COPIES: usize = 3;
 /// Number of deploys in CI. It is enough to see leaks of kilobytes.
 const DEPLOYS_IN_CI: usize = 100;
-/// After this many deploys, all lists of limited length in the state (events, answers, the log) are full. Shorter runs begin to measure
-/// after a third of their deploys. In such runs the lists are still growing, but by much less than the allowed growth.
+/// After this many deploys, all bounded lists in the cluster's state (events, stored answers, the log) are full and stop growing. So the
+/// first measurement is taken then. A shorter run takes it after a third of its deploys. The lists are then still growing, but by much less
+/// than the budget for growth.
 const FULL_AFTER: usize = 260;
-/// The Raft log grows until the node cuts it. So each measurement takes two values, this many deploys apart, and uses the lower one.
+/// Memory rises and falls, because the Raft log grows until the node compacts it. So each measurement takes two values, this many deploys
+/// apart, and uses the lower one.
 const DEPLOYS_BETWEEN: usize = 30;
-/// Maximum number of files: those that a node keeps for ended tasks (limits.rs, TASK_LOGS_KEPT), and a few of its own.
+/// The maximum number of files in a node's folder. A node keeps the files of some ended tasks (limits.rs, TASK_LOGS_KEPT), and has a few
+/// files of its own.
 const FILES_MAX: usize = 16 * 3 + 32;
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {

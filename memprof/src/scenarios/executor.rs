@@ -1,4 +1,5 @@
-//! `disco` while it runs client.js: the command and its script executor together.
+//! Measures `disco` while it runs client.js. The measurement includes the script executor, the child process in which `disco` runs the
+//! script.
 
 use super::{Outcome, ScenarioError};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -33,7 +34,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let child = child.map_err(|error| ScenarioError::WrongState(format!("cannot run `disco`: {error}")))?;
     let sampler = Sampler::start(child.id());
     let appeared = sampler.wait_for(APPEARS, |sample| sample.scripts > 0).is_some();
-    // This wait ends: the script ends by itself, and `disco` ends at the latest after the time limit of its executor.
+    // This wait needs no timeout. The script ends by itself, and if it hung, `disco` would end it at the executor's time limit.
     let output = child.wait_with_output().map_err(|error| ScenarioError::WrongState(format!("cannot wait for `disco`: {error}")))?;
     let samples = sampler.finish();
     if !appeared || !output.status.success() {

@@ -1,4 +1,4 @@
-//! The leader while it runs its script again and again: the calls must leave no memory behind.
+//! Measures the leader while it calls the functions (hooks) of cluster.js thousands of times. The calls must not leak memory.
 
 use super::{Outcome, ScenarioError, growth, lowest, repeated, script::wait_for_key};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -8,9 +8,10 @@ pub(super) const PHASE: &str = "repeated-hooks";
 
 /// How many functions are called when the key changes once.
 const AT_ONCE: usize = 50;
-/// After this many calls, caches and free lists are full. These calls take 260 runs of `disco kv set`, and each run is a separate client.
-/// Before log commands of kind 6, the state remembered fewer than 260 clients (limits.rs, CLIENTS_MAX_BEFORE). Since kind 6, it remembers
-/// up to 2048.
+/// The number of warm-up calls before the first measurement. After them, caches and free lists are full.
+/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's state remembers. 260 clients were
+/// enough to fill that list in earlier releases, before log commands of kind 6 (limits.rs, CLIENTS_MAX_BEFORE). Now the list holds up to
+/// 2048 clients, so it still grows after the warm-up.
 const WARM_CALLS: usize = 13_000;
 const CALLS_IN_CI: usize = 2_000;
 
@@ -35,7 +36,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 
     cluster.apply(HOOKS_JS)?;
     let measured_calls = repeated("DISCO_HOOK_CALLS", CALLS_IN_CI);
-    // Short runs, as in a virtual machine with a fifth of a core, start to measure earlier, because only their peak matters.
+    // A short run has a shorter warm-up, because only its peak memory matters. Short runs are for slow machines, such as a virtual machine
+    // with a fifth of a core.
     let mark = WARM_CALLS.min(2 * measured_calls).div_ceil(AT_ONCE);
     let each = measured_calls.div_ceil(AT_ONCE);
     let rounds = mark + 2 * each;

@@ -1,4 +1,4 @@
-//! Nodes join and leave repeatedly: they must leave no memory behind on the nodes that stay.
+//! Lets nodes join and leave the cluster repeatedly. The memory of the nodes that stay must not grow.
 
 use super::{Outcome, ScenarioError, growth, lowest, repeated, with_rest};
 use crate::{Sampler, cluster::Cluster};
@@ -13,9 +13,9 @@ pub(super) const PHASE: &str = "joins-and-leaves";
 
 /// By default, a cluster may launch ten nodes within an hour. The first three nodes leave room for seven joins.
 const JOINS_IN_CI: usize = 7;
-/// Launches that are not joins of this scenario: the first three nodes, and some replacements.
+/// The number of launches to allow in addition to the measured joins: three for the first nodes, and the rest for replacements.
 const LAUNCHES_RESERVE: usize = 7;
-/// The limit on launches can be raised to at most a thousand per hour.
+/// The maximum number of joins. The option `max_launches_per_hour` can be at most 1000.
 const JOINS_MAX: usize = 1000 - LAUNCHES_RESERVE;
 /// A node returns unused memory to the kernel 10 s after its last request, and otherwise once a minute. So this time is the sum of both,
 /// plus a margin.
@@ -28,8 +28,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
         // The default limit on launches would stop this scenario.
         cluster.configure(&format!("max_launches_per_hour: {}", cycles + LAUNCHES_RESERVE))?;
     }
-    // The cluster keeps data about a limited number of former nodes. In long runs, this limit is reached before the
-    // first measurement, so this data does not count as growth.
+    // The cluster remembers a limited number of former nodes. In a long run, the warm-up fills that list before the first measurement, so
+    // the list does not show up as growth.
     let warm_up = cycles.div_ceil(4);
     let mut took = join_and_leave(&cluster, warm_up)?;
     let mut measurements = vec![measure_at_rest(&cluster)?];
@@ -46,7 +46,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     for (who, sampler) in samplers {
         let node_measurements: Option<Vec<u64>> = measurements.iter().map(|measurement| measurement.get(&sampler.pid()).copied()).collect();
         let mut measured = with_rest(&sampler.finish());
-        // A node without all measurements has left the cluster. Usually the newest node leaves, unless it leads.
+        // A node without all measurements has left the cluster. This is rare: the cluster usually removes its newest node, unless that node
+        // is the leader.
         let Some(node_measurements) = node_measurements else { continue };
         measured.growth = growth(&node_measurements);
         let mb: Vec<String> = node_measurements.iter().map(|bytes| format!("{:.3}", *bytes as f64 / 1e6)).collect();

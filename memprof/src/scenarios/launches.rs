@@ -41,7 +41,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let folder = cluster.dir().join(".disco/instances").join(&instance);
     let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the EC2 replacement for", &folder, &error))?;
 
-    // Start the node again, now as a node on a machine that EC2 knows.
+    // Restart the node with the `aws` provider, which sends its requests to the fake EC2 service.
     cluster.kill_if_owned(cluster.process_of(&first)?);
     let path = folder.join("disco.toml");
     let text = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;
@@ -49,7 +49,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let provider = format!("[provider]\nkind = \"aws\"\nregion = \"eu-central-1\"\nendpoint = \"{}\"\n", ec2.endpoint());
     fs::write(&path, format!("{text}{provider}")).map_err(|error| file_error("write", &path, &error))?;
     let began = Instant::now();
-    // The folder is locked until the last thread of the killed process is gone.
+    // Retry the start, because the data folder stays locked until the last thread of the killed process has ended.
     while let Err(error) = ec2::start(&folder) {
         if began.elapsed() > STARTS_WITHIN {
             return Err(file_error("start the node of", &folder, &error));

@@ -1,4 +1,5 @@
-//! Kills five leaders, one after the other, and restarts them: elections and repair must leave no memory behind.
+//! Kills the leader five times, and waits each time until the cluster has restarted the killed node. The elections and restarts must not
+//! leak memory.
 
 use super::{Outcome, ScenarioError, at_rest, each_node};
 use crate::{cluster::Cluster, watch};
@@ -8,7 +9,8 @@ pub(super) const CHANGING: &str = "leader-changes";
 pub(super) const AFTER: &str = "after-leader-changes";
 
 const CHANGES: usize = 5;
-/// Nodes return memory 10 s after the last request. Nodes without requests return it each minute; `each_node` waits for them.
+/// A node returns free memory to the kernel 10 s after its last request. A node that gets no requests does so only once a minute, so
+/// `each_node` repeats its measurement if necessary.
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(5);
 

@@ -33,7 +33,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The measurement of one process. The budget has the name of the phase.
+/// The measurement of one node (or of `disco`) in one phase. A phase is a state, such as `idle-leader`, that has its own budget.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Outcome {
     /// Name of the state, a key of `budgets.toml`.
@@ -42,7 +42,7 @@ pub struct Outcome {
     pub who: String,
     /// The numbers.
     pub measured: Measured,
-    /// Remarks for people.
+    /// Free text that is printed with the numbers.
     pub note: String,
 }
 
@@ -63,7 +63,7 @@ pub enum ScenarioError {
     Disturbed(String),
 }
 
-/// One state, or several in a row.
+/// A scenario measures one phase, or several phases in a row.
 pub struct Scenario {
     /// Its name for `--scenario`.
     pub name: &'static str,
@@ -100,8 +100,8 @@ struct Resting {
     note: String,
 }
 
-/// Measures all processes at the same time, and repeats this until each fits its budget, or until `WAIT_MAX` is over: nodes return memory
-/// by timers, which run late on a busy machine.
+/// Measures all processes at the same time. Repeats the measurement until each process is within its budget, or until `WAIT_MAX` has
+/// passed. The repetition is needed because a node returns free memory when a timer fires, and timers run late on a busy machine.
 fn resting(processes: &[Resting], window: Duration) -> Vec<Outcome> {
     let budgets = Budgets::shipped();
     let began = Instant::now();
@@ -145,9 +145,11 @@ fn repeated(variable: &str, in_ci: usize) -> usize {
     std::env::var(variable).ok().and_then(|count| count.parse().ok()).unwrap_or(in_ci)
 }
 
-/// The anonymous memory that a node keeps: the smallest sample of one second, so that memory of work in progress does not count. Samples in
-/// which one of the node's processes is missing do not count either: they are smaller only because a script executor is being replaced. The
-/// footprint is not suitable here: it includes mapped code, which depends on what ran in the last second and cannot grow without end.
+/// Returns the anonymous memory that a node keeps. This is the smallest sample within one second, which excludes the memory of work in
+/// progress. The function ignores samples with fewer processes than the others, because they are smaller only while a script executor is
+/// being replaced.
+/// The footprint is less suitable for finding leaks, because it includes mapped code. The amount of mapped code varies with what ran in the
+/// last second, but it cannot leak.
 fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     let sampler = Sampler::start(pid);
     thread::sleep(Duration::from_secs(1));
@@ -157,30 +159,30 @@ fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     complete.map(|sample| sample.anonymous).min().ok_or_else(|| ScenarioError::WrongState(format!("process {pid} is gone")))
 }
 
-/// How much memory a node keeps after each of several equal pieces of work. `measurements`: the measurements before, between and after
-/// these pieces of work. The result is the smallest difference between two successive measurements. A leak appears in every difference. A
-/// log that was cut earlier or a fragmented heap makes one measurement larger, but not all.
+/// Returns how much memory a node leaks in one batch of work. `measurements` were taken before, between and after several equal batches.
+/// The result is the smallest difference between two successive measurements, because a leak appears in every difference. Other effects,
+/// such as the timing of log compaction or a fragmented heap, enlarge only some of the differences.
 fn growth(measurements: &[u64]) -> u64 {
     measurements.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).min().unwrap_or_default()
 }
 
-/// A node returns memory 10 s after a request. If more requests have come in the meantime, the node notices them only then, and waits
-/// another 10 s.
+/// How long to wait until a node has returned its free memory. A request starts a timer of 10 s. If more requests have arrived when the
+/// timer fires, the node waits another 10 s before it returns the memory.
 const GIVEN_BACK_AFTER: Duration = Duration::from_secs(22);
 
-/// The summary of all samples, but with the medians of the last seconds, when the node was at rest. The median of all samples would depend
-/// on how often the work was repeated.
+/// Summarizes all samples, but takes the medians only from the last seconds, in which the node was idle. A median of all samples would
+/// depend on how often the work was repeated.
 fn with_rest(samples: &[Sample]) -> Measured {
     let at_rest = samples.len().saturating_sub((REST.as_millis() / INTERVAL.as_millis()) as usize);
     let rested = Measured::of(&samples[at_rest..]);
     Measured { footprint_median: rested.footprint_median, anonymous_median: rested.anonymous_median, ..Measured::of(samples) }
 }
 
-/// How long a node is measured at rest. This is long enough that the samples at rest outnumber those taken during a start or an election.
+/// How long an idle node is measured. This is long enough that the idle samples outnumber the samples taken during a start or an election.
 const REST: Duration = Duration::from_secs(5);
 
-/// Waits until no node runs a script, and some seconds more. If a measurement begins and ends with the nodes at rest, its median does not
-/// depend on how many samples were taken during the work.
+/// Waits until no node runs a script, and then for `REST`. If the nodes are idle for that long at the beginning and the end of a
+/// measurement, most samples are idle ones. So the median does not depend on how long the work took.
 fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).

@@ -1,4 +1,4 @@
-//! A cluster that grows from three nodes to nine, and its leader with a hundred tasks.
+//! Measures a cluster while it grows from three nodes to nine. Then measures each node while the cluster runs a hundred tasks.
 
 use super::{Outcome, ScenarioError, at_rest, each_node, while_scaling};
 use crate::cluster::{Cluster, Node};

@@ -1,4 +1,4 @@
-//! The leader while its script runs regularly, and after the script's last call.
+//! Measures the leader while cluster.js runs a function on a timer, and again after the timer was removed.
 
 use super::{Outcome, Resting, ScenarioError, WAIT_MAX, at_rest, resting};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -11,7 +11,7 @@ use std::{
 pub(super) const STEADY: &str = "leader-with-script";
 pub(super) const AFTER: &str = "leader-after-script";
 
-/// This script runs five times a second, so its executor is never idle and never ends.
+/// This script runs five times a second, so the process that runs it (the script executor) is never idle and never ends.
 const STEADY_JS: &str = r#"
 export function configure(cluster) {
     every("200ms", async () => {

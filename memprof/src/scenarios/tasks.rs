@@ -1,5 +1,7 @@
-//! Sixty small programs on three nodes, twenty on each: Disco must start no process of its own for each of them, and need little memory. A
-//! second scenario runs the same number of tasks in containers, and then containers with many open links.
+//! Measures three nodes that run twenty small tasks each. Disco must need little memory for them, and must not start a helper process for
+//! each task.
+//! A second scenario runs the same number of tasks in containers. Then it measures containers that hold many open connections (links) to
+//! another service.
 
 use super::{Outcome, ScenarioError, each_node};
 use crate::cluster::Cluster;
@@ -20,7 +22,7 @@ const WINDOW: Duration = Duration::from_secs(10);
 /// Connections that the callers of [`LINKED_JS`] open on each node.
 const LINKS: u64 = 200;
 
-/// The daemon and its helpers. There is no helper for each task.
+/// The most processes that a node may have: the daemon and its helpers. This limit detects a node that starts one helper per task.
 const PROCESSES_MAX: usize = 5;
 
 const SLEEPERS_JS: &str = r#"
@@ -36,8 +38,8 @@ export function configure(cluster) {
 }
 "#;
 
-/// On each node: one server, which sends back what it receives, and 19 callers with 11 silent connections each. A caller's standard input
-/// is a named pipe that the caller has opened for writing too, so that the input never ends.
+/// Runs one echo server and 19 callers on each node. Each caller keeps 11 idle connections to the server open. A caller's standard input is
+/// a named pipe that the caller has opened for writing too, so that the input never ends.
 const LINKED_JS: &str = r#"
 export function configure(cluster) {
     const service = (name, script, options) => cluster.service(name,

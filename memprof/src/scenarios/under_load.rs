@@ -13,9 +13,11 @@ pub(super) const LOADED: &str = "leader-under-load";
 pub(super) const AFTER: &str = "leader-after-load";
 
 pub(super) const PLAN: Plan = Plan { connections: 32, requests_per_second: 1_000, one_write_in: 10, value_bytes: 64, seconds: 15 };
-/// The memory must stay low for this long. Together with the time until a node returns memory, this is less than the promised 30 s.
+/// The memory must stay low for this long. This time plus `GIVEN_BACK_AFTER` is less than 30 s, the time within which Disco promises to
+/// release the memory.
 const STAYS_FOR: Duration = Duration::from_secs(5);
-/// The smallest share of the planned rate that counts as a load. On a slow machine, the same number of requests takes longer.
+/// The measurement is valid only if the leader answers at least this fraction of the planned rate. The fraction is low because a slow
+/// machine needs longer for the same number of requests.
 const RATE_MIN: f64 = 0.1;
 
 /// The load, with a rate that suits this machine: an emulated machine is slower than a real one.

@@ -1,4 +1,4 @@
-//! A thousand people have a public page open at the same time, through the leader.
+//! Measures the leader while a thousand visitors load a public page through it and keep their connections open.
 
 use super::{Outcome, ScenarioError, at_rest};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -33,7 +33,7 @@ export function configure(cluster) {
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
     cluster.apply(PAGE_JS)?;
-    // The script executor of a deploy has a budget of its own.
+    // Wait until the process that ran cluster.js has ended. Other scenarios measure that process.
     at_rest(&cluster)?;
     let status = cluster.wait_for("an open port for visitors on the leader", |status| {
         status.leader_node().is_some_and(|leader| port_of(&cluster, &leader.name).is_some())
@@ -57,7 +57,7 @@ fn port_of(cluster: &Cluster, node: &str) -> Option<String> {
     Some(nodes.iter().find(|known| known["node"] == node)?["http"].as_str()?.to_owned())
 }
 
-/// Opens the page, and keeps the connection. The node closes the oldest idle connections when it has 96.
+/// Opens the page, and keeps the connection. The node closes the oldest idle connections when it has 96 of them.
 fn visit(address: &str) -> io::Result<TcpStream> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_read_timeout(Some(ANSWER_MAX))?;

@@ -64,7 +64,7 @@ impl Port {
     }
 }
 
-// At 8 ms, `c` has two connections and `a` has one, so `c` loses one.
+// At 8 ms, source `c` has two connections and source `a` has one. So the new connection `a6` evicts a connection of `c`.
 #[test]
 fn a_source_that_connects_without_end_replaces_its_own_connections() {
     Port::new(SMALL).play(
@@ -122,8 +122,8 @@ fn a_source_with_many_handshakes_loses_one_at_once_to_a_source_with_fewer() {
     );
 }
 
-// The port remembers the source of `m1`, because `m1` was known. So `m2` gets a place at once and keeps it, while `e1` and `f1` must wait
-// until a handshake is a second old.
+// The port remembers the source of `m1`, because `m1` was a known caller. So `m2` gets a place at once and keeps it, while `e1` and `f1`
+// must wait until one of the other handshakes is a second old and loses its protection.
 #[test]
 fn members_can_reconnect_while_unknown_callers_use_many_sources() {
     Port::new(SMALL).play(

@@ -173,7 +173,8 @@ pub fn text(reply: &ReadReply) -> String {
     }
 }
 
-/// A service that returns the key of each request. Some keys have a meaning: `sleep`, `slow` and `hang`.
+/// A service that returns the key of each request. Three keys are special: `sleep` delays a read, `slow` delays each message of a stream,
+/// and `hang` makes a stream send nothing.
 struct Echo;
 
 fn key(request: ReadRequest) -> String {

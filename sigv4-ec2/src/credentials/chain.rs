@@ -1,7 +1,7 @@
 //! Looks for credentials in several places, in the order of Amazon's own tools.
 //!
-//! The chain uses the first place that has credentials. If these credentials are unusable, the result is an error, because the next place
-//! may have the credentials of another user.
+//! The chain uses the first place that has credentials. If these credentials are unusable, the chain returns an error. It does not try the
+//! next place, because that place may have the credentials of a different user.
 
 use super::{Credentials, CredentialsError, Source, environment::Environment, imds::Imds, profile::Profile};
 use crate::{Clock, unreachable::is_unreachable};
@@ -80,7 +80,8 @@ impl Source for Chain {
         looked.push("this machine's role".to_owned());
         match self.imds.credentials() {
             Err(CredentialsError::Nowhere { .. }) => Err(CredentialsError::Nowhere { looked }),
-            // There is no metadata service, so this is not an EC2 machine. If the service is busy or sends an invalid answer, report that.
+            // There is no metadata service, so this is not an EC2 machine. Other errors, such as a busy service or an invalid answer, are
+            // returned unchanged.
             Err(CredentialsError::Imds { source, .. }) if source.downcast_ref().is_some_and(is_unreachable) => {
                 Err(CredentialsError::Nowhere { looked })
             }

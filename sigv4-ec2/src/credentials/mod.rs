@@ -51,7 +51,7 @@ impl Credentials {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key's id is not secret, and people need it to tell credentials apart.
+        // The key's id is not secret, and users need it to see which credentials are in use.
         let token = self.token.as_ref().map(|_| "(hidden)");
         let mut shown = f.debug_struct("Credentials");
         shown.field("key", &self.key).field("secret", &"(hidden)").field("token", &token);

@@ -1,7 +1,8 @@
 //! Profiles: `~/.aws/config` and `~/.aws/credentials`, as `aws configure` writes them.
 //!
-//! This code uses only keys that are in these files. Some profiles get their keys from another service or program (single sign-on, other
-//! roles, commands). For such a profile, the error contains its name and the command that exports its keys.
+//! This code supports only access keys that are written in these files. Some profiles get their keys from another service or program
+//! (single sign-on, other roles, commands). For such a profile, this code returns an error that names the profile and the command that
+//! exports its keys.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use std::{
@@ -98,7 +99,7 @@ fn sections(text: &str) -> Vec<(String, BTreeMap<String, String>)> {
         } else if let (false, Some((key, value)), Some((_, values))) =
             (line.starts_with([' ', '\t']), bare.split_once('='), found.last_mut())
         {
-            // A comment begins with a space and `#`, because secrets may contain `#`.
+            // A `#` begins a comment only if a space comes before it, because secrets may contain `#`.
             let value = value.split(" #").next().unwrap_or_default().trim();
             values.insert(key.trim().to_ascii_lowercase(), value.to_owned());
         }

@@ -45,7 +45,7 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("associationId"))
     }
 
-    /// Takes an address from its machine. It is not an error if the association does not exist any more.
+    /// Detaches an address from its machine. It is not an error if the association does not exist any more.
     pub fn disassociate_address(&self, association: &str) -> Result<(), Error> {
         let mut form = self.form("DisassociateAddress");
         form.put("AssociationId", association);

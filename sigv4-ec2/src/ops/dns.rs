@@ -85,7 +85,7 @@ impl Client {
         })
     }
 
-    /// Whether all of the service's DNS servers know a change.
+    /// Returns whether a change has reached all of Route 53's DNS servers.
     ///
     /// # Errors
     /// See [`Error`].
@@ -95,7 +95,7 @@ impl Client {
         })
     }
 
-    /// `path`: the rest of the address.
+    /// Sends a request to Route 53. `path` is the part of the URL after the API version.
     fn ask_dns<V>(
         &self,
         action: &'static str,

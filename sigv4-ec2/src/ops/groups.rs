@@ -82,8 +82,8 @@ impl Client {
     /// Makes a group that allows no incoming packets yet. Without `vpc`, the group is in the default network. Returns the group's id.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::GroupDuplicate`] if the name is taken. The client repeats a request that got no answer, so this call may have
-    /// made the existing group. Compare the tags to find out.
+    /// [`crate::ErrorCode::GroupDuplicate`] if the name is taken. The client repeats a request that got no answer, so an earlier attempt of
+    /// this same call may have made the existing group. Compare the group's tags to find out.
     pub fn create_security_group(&self, name: &str, description: &str, vpc: Option<&str>, tags: &Tags) -> Result<String, Error> {
         let mut form = self.form("CreateSecurityGroup");
         form.put("GroupName", name);

@@ -5,13 +5,13 @@
 
 use crate::{Client, Error, Tags, form::Form, reply::Element, retry::Idempotency};
 
-/// The policy that lets EC2 machines take on a role.
+/// The policy that lets EC2 machines assume a role.
 const ASSUME_ROLE_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":{"Service":"SERVICE"},"Action":"sts:AssumeRole"}]}"#;
 /// The number of policies in one page.
 const PAGE_SIZE: u32 = 100;
 
-/// A set of permissions that a machine can take on.
+/// A set of permissions that a machine can assume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     /// Its name.
@@ -32,7 +32,7 @@ pub struct InstanceProfile {
 }
 
 impl Client {
-    /// Makes a role that EC2 machines can take on. It has no permissions yet.
+    /// Makes a role that EC2 machines can assume. It has no permissions yet.
     ///
     /// # Errors
     /// [`crate::ErrorCode::EntityAlreadyExists`] if the name is taken.
@@ -146,7 +146,7 @@ fn found<V>(result: Result<V, Error>) -> Result<Option<V>, Error> {
     }
 }
 
-/// IAM's list keys contain `.member`.
+/// Adds tags to a form. Unlike EC2, IAM puts `.member` into the keys of a list's items.
 fn iam_tags(form: &mut Form, tags: &Tags) {
     for (index, (key, value)) in tags.iter().enumerate() {
         form.put(&format!("Tags.member.{}.Key", index + 1), key);

@@ -20,8 +20,8 @@ impl Client {
     /// Imports a public key.
     ///
     /// # Errors
-    /// [`crate::ErrorCode::KeyPairDuplicate`] if the name is taken. An earlier delivery of this same request may have taken it, so compare
-    /// the fingerprint.
+    /// [`crate::ErrorCode::KeyPairDuplicate`] if the name is taken. The client repeats a request that got no answer, so an earlier attempt
+    /// of this same call may have imported the key. Compare the fingerprint to find out.
     pub fn import_key_pair(&self, name: &str, key: &PublicKey, tags: &Tags) -> Result<KeyPair, Error> {
         let mut form = self.form("ImportKeyPair");
         form.put("KeyName", name);

@@ -20,8 +20,9 @@ pub struct RunInstances {
     pub instance_type: String,
     /// How many to launch. EC2 launches all of them or none.
     pub count: u32,
-    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no further instances: it returns the first
-    /// ones, or [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64 ASCII characters.
+    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no further instances: it returns the
+    /// instances of the first request, or [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64 ASCII
+    /// characters.
     pub client_token: String,
     /// The name of a key pair.
     pub key_name: Option<String>,

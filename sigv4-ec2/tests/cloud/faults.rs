@@ -161,7 +161,8 @@ fn a_delayed_listing_is_correct_in_the_end() {
     assert_eq!(client.describe_instances(&[], &running).expect("this user has the permission"), []);
 }
 
-/// Waits until the condition is true. The cloud shows changes late in real time, which the test's clock cannot shorten.
+/// Waits until the condition is true. This takes real time, because the proxy measures its delay with the real clock and not with the
+/// test's clock.
 fn until(done: impl Fn() -> bool) {
     let start = Instant::now();
     while !done() {

@@ -132,7 +132,7 @@ fn a_security_group_has_the_requested_rules() {
     let ssh = Rule::tcp(22, Peer::Ipv4("198.51.100.7/32".to_owned()));
     let inside = Rule::tcp(5080, Peer::Group(id.clone()));
     let six = Rule::tcp(5080, Peer::Ipv6("2001:db8::/64".to_owned()));
-    // Rules that people add by hand: for ping, for a UDP port, and for all protocols.
+    // Rules that users add by hand: for ping, for a UDP port, and for all protocols.
     let anybody = Peer::Ipv4("0.0.0.0/0".to_owned());
     let rule = |protocol: &str, ports, peer: &Peer| Rule { protocol: protocol.to_owned(), ports, peer: peer.clone() };
     let ping = rule("icmp", Some((8, -1)), &anybody);

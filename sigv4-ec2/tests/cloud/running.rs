@@ -44,13 +44,13 @@ impl Running {
     }
 
     /// The keys of a user. `AWS` may do what a cluster needs (scripts/cloud/policy.json), `ADMIN` everything, and `NOBODY` nothing.
-    /// `PASSER` has the rights for a cluster whose IAM role was created by a person.
+    /// `PASSER` has the rights for a cluster whose IAM role was created by an administrator, and not by `disco`.
     pub fn credentials(&self, user: &str) -> Credentials {
         let variable = |name: &str| self.variable(&format!("{user}_{name}"));
         Credentials::new(variable("ACCESS_KEY_ID"), variable("SECRET_ACCESS_KEY"), None)
     }
 
-    /// Sends an order to the proxy (see scripts/cloud/proxy.py). Returns the answer.
+    /// Sends a control request to the proxy (see scripts/cloud/proxy.py). Returns the answer.
     pub fn order(&self, method: &str, path: &str, body: &str) -> String {
         let url = format!("{}{path}", self.variable("CLOUD_ORDERS"));
         let answer = match method {

@@ -1,4 +1,4 @@
-//! The calls of S3, with signatures that moto checks.
+//! Tests the S3 calls with moto, an AWS simulator, which checks their signatures.
 
 use crate::setup::Cloud;
 use sigv4_ec2::{Credentials, S3};
@@ -25,7 +25,7 @@ fn objects_are_stored_read_in_parts_listed_in_pages_and_deleted() {
     s3.delete("a/b").and_then(|()| s3.delete("a/b")).expect("an object can be deleted twice");
     assert_eq!(s3.get("a/b", 0, 1).map_err(|error| error.kind()), Err(ErrorKind::NotFound));
 
-    // moto computes a wrong signature for a query with an encoded slash, so these keys have none.
+    // moto computes a wrong signature for a query with an encoded slash, so these keys contain no slash.
     (0..=200).try_for_each(|number| s3.put(&format!("n{number:03}"), &file, OF_ABC)).expect("the bucket exists");
     let first = s3.list("n", None).expect("the bucket exists");
     let second = s3.list("n", first.next.as_deref()).expect("the token is valid");

@@ -1,4 +1,5 @@
-//! A database under load: copies that were made during a pause are sound, others are not always.
+//! Tests copies of a database under load. A copy is always consistent if the writer was paused for it. Without a pause, a copy may be
+//! corrupt.
 
 use super::{SECRET, folder, options};
 use disco_copies::{Folder, copy, create, restore};
@@ -81,7 +82,8 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
             if !pause {
                 return Ok(());
             }
-            // These files lie between the database and its journal, so that some time passes between reading the two.
+            // The names of these files sort between the database and its journal. So the copy reads the journal some time after the
+            // database.
             for n in 0..if pauses { 2 } else { 20 } {
                 fs::write(data.join(format!("base-{n}")), super::noise(1000 * round + n, 1_000_000))?;
             }

@@ -1,4 +1,4 @@
-//! Unusual files, and a description of a folder that two equal folders share.
+//! Test helpers that create unusual files and compare two folders.
 
 use rustix::fs::{AtFlags, CWD, Gid, Mode, Timespec, Timestamps, Uid, XattrFlags, chownat, getxattr, mkfifoat, setxattr, utimensat};
 use std::{
@@ -13,12 +13,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Whether this process may give files to others.
+/// Whether this process may change the owner of a file.
 pub fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-/// Bytes that do not compress, the same for the same seed.
+/// Returns incompressible bytes. The same seed gives the same bytes.
 pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     let mut state = seed.wrapping_mul(2).wrapping_add(1);
     let next = || {
@@ -28,7 +28,7 @@ pub fn noise(seed: u64, length: usize) -> Vec<u8> {
     std::iter::repeat_with(next).take(length).collect()
 }
 
-/// Fills a folder with everything that a volume may have.
+/// Fills a folder with every kind of file that a volume may contain.
 pub fn make(folder: &Path) {
     let path = |name: &[u8]| folder.join(OsStr::from_bytes(name));
     let write = |name: &[u8], content: &[u8]| fs::write(path(name), content).expect("a file");
@@ -74,15 +74,15 @@ pub fn make(folder: &Path) {
     }
 }
 
-/// Adds what is not copied.
+/// Adds a socket, which a copy must skip.
 pub fn add_socket(folder: &Path) {
     drop(UnixListener::bind(folder.join("socket")).expect("a socket"));
 }
 
-/// One line for each file, with everything that a copy must keep.
+/// Describes each file in one line, which contains every property that a copy must keep.
 pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
-    // The first name of each inode.
+    // All names of each inode that has several hard links.
     let mut names = BTreeMap::new();
     let mut waiting = vec![folder.to_owned()];
     while let Some(path) = waiting.pop() {
@@ -121,7 +121,7 @@ pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
     found
 }
 
-/// Fails with the files that differ.
+/// Panics if the two folders differ, and lists the files that differ.
 pub fn assert_same(left: &Path, right: &Path) {
     let (left, right) = (describe(left), describe(right));
     let names = left.keys().chain(right.keys());

@@ -1,4 +1,5 @@
-//! Copies folders and restores them, also with the program `restic`, which must understand everything that this crate writes.
+//! Tests that folders can be copied and restored. The tests also restore and check copies with the program `restic`, which must understand
+//! everything that this crate writes.
 
 mod databases;
 mod files;
@@ -70,7 +71,7 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     fs::remove_file(data.join("socket")).expect("it was made");
     fs::remove_file(data.join("a.skipped")).expect("it was made");
     let kept = fs::File::open(&data).expect("the folder");
-    // The two extra files have changed the time of their folder.
+    // Deleting the two extra files has changed the modification time of `data`. So that time is reset below, before the comparison.
     let into = around.path().join("restored");
     let restored = restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
     kept.set_modified(fs::metadata(&into).and_then(|about| about.modified()).expect("a time")).expect("the same time");
@@ -83,7 +84,8 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     assert!(checked.contains("no errors were found"), "{checked}");
     let by_restic = around.path().join("by restic");
     restic(&repository, &["restore", "latest", "--target", by_restic.to_str().expect("text")]);
-    // Restic 0.14 writes zeros instead of holes, and loses bytes of links that are not UTF-8.
+    // Restic 0.14 writes zeros instead of holes, and corrupts link targets that are not UTF-8. So the link with such a target is removed
+    // from both folders.
     for folder in [&by_restic.join("data"), &data] {
         fs::remove_file(folder.join("broken link")).expect("it is there");
         fs::File::open(folder).and_then(|open| open.set_modified(std::time::UNIX_EPOCH)).expect("a time");
@@ -165,7 +167,8 @@ fn a_copy_has_what_the_files_were_in_the_pause() {
     create(&mut place, &SECRET).expect("a repository");
 
     for round in 0..3_u64 {
-        // As if the services had written until the pause: what has changed is more than a pack, so finished packs must wait.
+        // Simulates services that write until the pause begins. The changes fill more than one pack, so the upload of a finished pack must
+        // wait until the pause ends.
         let mut pause = |pause: bool| {
             if pause {
                 let database = fs::OpenOptions::new().write(true).open(other.join("database"))?;
@@ -227,7 +230,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
     let mut tried = 0;
     for (path, _) in files::describe(&repository) {
         let file = repository.join(&path);
-        // The key file is for people.
+        // Skips the key file, because only `restic` reads it.
         if !file.is_file() || path.starts_with("keys") {
             continue;
         }
@@ -238,7 +241,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
         for (number, bytes) in bad.into_iter().enumerate() {
             fs::write(&file, bytes).expect("room");
             match check(&mut place, &SECRET, &copied.snapshot) {
-                // The list at the end of a pack is there in case the index is lost.
+                // Damage may go unnoticed only in the list of blobs at the end of a pack. That list is needed only if the index is lost.
                 Ok(_) => assert!(path.starts_with("data") && (5..8).contains(&number), "{path:?} {number}"),
                 Err(error) => assert!(error.to_string().contains(path.to_str().expect("text")), "{path:?} {number}: {error}"),
             }
@@ -263,7 +266,7 @@ const CHILD: &str = "DISCO_COPIES_TEST_FOLDER";
 
 #[test]
 fn a_copy_that_is_killed_leaves_a_sound_repository() {
-    // The test starts itself again: this is the process that is killed.
+    // The test runs itself as a child process. This branch is the child, which the parent kills.
     if let Some(around) = env::var_os(CHILD) {
         let around = Path::new(&around);
         let mut place = Folder(around.join("repository"));
@@ -285,7 +288,7 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
             fs::write(data.join(format!("{n}")), noise(1000 * round + n, 5_000_000)).expect("a file");
         }
         let mut child = start();
-        // Not a wait for something: the moment of the kill.
+        // This sleep does not wait for an event. It makes the kill happen at a different moment in each round.
         thread::sleep(Duration::from_millis(37 * round));
         child.kill().expect("it is our process");
         killed += u32::from(!child.wait().expect("it was started").success());
@@ -312,7 +315,7 @@ fn services_that_move_everything_about_neither_stop_a_copy_nor_put_other_files_i
     let change = |round: u32| {
         fs::create_dir_all(path("new/deeper")).and_then(|()| fs::write(path("new/deeper/file"), "text"))?;
         fs::write(path("file"), "text").and_then(|()| fs::rename(path("file"), path(&format!("file {}", round % 9))))?;
-        // From one moment to the next, the folder is a link to the outside.
+        // Repeatedly and atomically swaps the folder with a symbolic link that points outside of the volume.
         for _ in 0..1000 {
             renameat_with(CWD, path("folder"), CWD, path("link"), RenameFlags::EXCHANGE)?;
         }

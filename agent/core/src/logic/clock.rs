@@ -1,18 +1,19 @@
 //! Measures the cluster's time on one member, and how long ago something happened.
 //!
 //! Wall clocks can jump, but the monotonic clock of a process cannot. So there are two rules:
-//! - The cluster's time, with which the leader stamps log entries, follows the leader's monotonic clock. The cluster's time jumps only to a
-//!   time on which most voters' wall clocks agree (`replica/time.rs`).
-//! - A jump must not make the cluster end a machine or allow a launch too early. So each member records at which time of its own monotonic
-//!   clock it applied each stamp, and `waited_ms` counts from that time. Followers record this too, so a new leader can measure at once.
-//!   After a start, a process counts every waiting time from zero.
+//! - The cluster's time, with which the leader stamps log entries, follows the leader's monotonic clock. The cluster's time jumps only if
+//!   the wall clocks of most voters agree on the new time (`replica/time.rs`).
+//! - A jump must not make the cluster end a machine or allow a launch too early. So when a member applies a log entry, it records a *mark*:
+//!   the entry's timestamp (its *stamp*) and the time of the member's own monotonic clock. `waited_ms` counts from that monotonic time.
+//!   Followers record marks too, so a new leader can measure at once. Marks are kept only in memory, so every waiting time begins again at
+//!   zero when the process restarts.
 
 use super::state::SetBack;
 use heapless::Vec;
 
 /// Entries that are applied within this time of each other share one mark.
 const MARK_EVERY_MS: u64 = 250;
-/// With this many marks, times within the last day are measured with an error of about a tenth, or of `MARK_EVERY_MS` if that is more.
+/// With this many marks, times within the last day are measured with an error of about 10% or `MARK_EVERY_MS`, whichever is larger.
 const MARKS_MAX: usize = 128;
 
 /// A log entry, its stamp, and when this process applied it.
@@ -27,12 +28,12 @@ struct Mark {
 pub struct ClusterClock {
     /// The cluster's time at one moment, and the monotonic time at the same moment.
     reference: (u64, u64),
-    /// Oldest first. The first mark stands for the start of the process, and the last one for the newest entry.
+    /// Oldest first. The first mark records the start of the process, and the last mark records the newest entry.
     marks: Vec<Mark, MARKS_MAX>,
 }
 
 impl ClusterClock {
-    /// Starts to measure at `mono`, in a process at log index `index` whose newest stamp is `stamp_ms`.
+    /// Starts to measure at the monotonic time `mono`. `index` and `stamp_ms` are the log index and the stamp of the newest applied entry.
     pub fn new(index: u64, stamp_ms: u64, mono: u64) -> ClusterClock {
         ClusterClock { reference: (stamp_ms, mono), marks: [Mark { index, stamp_ms, mono }].into_iter().collect() }
     }
@@ -43,13 +44,13 @@ impl ClusterClock {
     }
 
     /// How long ago `stamp_ms` was, for decisions that must not come early. The time is measured twice, by the time stamps and by this
-    /// process' own monotonic clock. The smaller result counts.
+    /// process' own monotonic clock. Returns the smaller result.
     pub fn waited_ms(&self, stamp_ms: u64, mono: u64) -> u64 {
         let newest = self.newest();
         let mut since = newest.mono + stamp_ms.saturating_sub(newest.stamp_ms);
         for mark in self.marks.iter().rev().take_while(|mark| mark.stamp_ms >= stamp_ms) {
             since = mark.mono;
-            // A leader of an older build may give many entries the same stamp. Then the newest of these entries counts.
+            // A leader of an older build may give many entries the same stamp. Then the time is measured from the newest of these entries.
             if mark.stamp_ms == stamp_ms {
                 break;
             }
@@ -58,8 +59,8 @@ impl ClusterClock {
         own.min(self.reading(mono).saturating_sub(stamp_ms))
     }
 
-    /// The cluster's time, for counting the events within the last `span_ms`. Even if the clock jumps, a stamp counts until this process
-    /// has known it for `span_ms`.
+    /// The cluster's time, for counting the events within the last `span_ms`. The result is capped, so that a jump of the clock cannot push
+    /// an event out of that window. An event stays in the window until `span_ms` after this process applied its entry.
     pub fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
         let before = self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.stamp_ms);
         self.reading(mono).min(before + span_ms)
@@ -70,7 +71,7 @@ impl ClusterClock {
         self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.index)
     }
 
-    /// An entry was applied, and the newest stamp is `stamp_ms` now.
+    /// Records that the entry at `index` was applied, and that the newest stamp is now `stamp_ms`.
     pub fn applied(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         self.catch_up(stamp_ms, mono);
         let mark = Mark { index, stamp_ms, mono };
@@ -83,7 +84,7 @@ impl ClusterClock {
         self.marks.push(mark).expect("thin_out made room");
     }
 
-    /// The whole state was replaced by a newer one, from a snapshot.
+    /// Records that the whole state was replaced by a newer snapshot.
     pub fn restored(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         if stamp_ms < self.newest().stamp_ms {
             // The cluster's time was set back since the last mark, and this process does not know when.
@@ -100,7 +101,7 @@ impl ClusterClock {
         }
     }
 
-    /// Follows the time that the leader sent a moment ago.
+    /// Sets this clock to the time that the leader sent a moment ago.
     pub fn follow(&mut self, time_ms: u64, mono: u64) {
         self.reference = (time_ms.max(self.newest().stamp_ms), mono);
     }
@@ -115,7 +116,8 @@ impl ClusterClock {
     }
 
     /// Drops the mark whose loss causes the smallest error. Stamps between its two neighbours are then measured from the later neighbour.
-    /// So the error is the gap between the neighbours, and a gap matters less the older it is.
+    /// So the error can be as large as the gap between the neighbours. The function divides each gap by its age, because the same error
+    /// matters less in a longer waiting time.
     fn thin_out(&mut self, now: u64) {
         let missed = |place: &usize| {
             let (before, after) = (self.marks[*place - 1].mono, self.marks[*place + 1].mono);

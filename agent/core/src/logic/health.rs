@@ -1,15 +1,15 @@
 //! Decides from the results of its health checks whether a task is healthy.
 //!
-//! The runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
-//! running while the daemon is down, when nothing could start it again.
+//! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
+//! running while the daemon is down. This is intended, because only the daemon could restart the task.
 
 use super::state::bounded;
 use crate::model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};
 
-/// People see why a task is not healthy yet only if its start takes longer than this. Most tasks start faster, and each change of the text
-/// becomes a log entry of the cluster.
+/// If a task is still not healthy this long after its start, its status shows a text with the reason. The delay avoids needless log
+/// entries: most tasks start faster, and each change of the text becomes a log entry of the cluster.
 const SHOWN_AFTER_MS: u64 = 3_000;
-/// Minimum time between two such texts.
+/// Minimum time between two changes of that status text.
 const SHOWN_AGAIN_MS: u64 = 30_000;
 
 /// The results of one task's checks. A task without a check is in the state `TaskHealth::default()`.
@@ -19,14 +19,14 @@ pub struct TaskHealth {
     /// How many checks have failed in a row, and the error of the last one.
     failures: u32,
     last: String,
-    /// The text for people while the task starts, and when it was set.
+    /// The status text for users while the task starts, and when it was set.
     starting: Option<(String, u64)>,
-    /// Why the task was restarted last because of its checks.
+    /// The reason for the task's most recent restart due to failed checks.
     restarted: Option<String>,
 }
 
 impl TaskHealth {
-    /// A process of the task runs, and the runtime checks it as `limits` says.
+    /// Called when a process of the task is running. The runtime checks the process according to `limits`.
     pub fn begin(&mut self, limits: Option<HealthLimits>) {
         (self.limits, self.starting) = (limits, None);
         self.forgive();
@@ -36,7 +36,7 @@ impl TaskHealth {
         self.limits.is_some()
     }
 
-    /// Forgets the failures, because a check has passed or the task could not answer.
+    /// Resets the count of failures. Called when a check has passed, or when the task had no chance to answer.
     pub fn forgive(&mut self) {
         self.failures = 0;
         self.last.clear();
@@ -56,7 +56,8 @@ impl TaskHealth {
         }
     }
 
-    /// Why the task must end. `None`: it need not. `ready`: a check has passed since the process started.
+    /// Returns the reason why the task must be ended, or `None` if it may keep running. `ready` says whether a check has passed since the
+    /// process started.
     pub fn verdict(&self, since: u64, ready: bool, now: u64) -> Option<String> {
         let limits = self.limits?;
         let what = match ready {
@@ -75,12 +76,12 @@ impl TaskHealth {
         (self.starting, self.restarted) = (None, Some(bounded(&format!("restarted: {why}"), EVENT_TEXT_BYTES_MAX)));
     }
 
-    /// When `verdict` may change without a further result. `None`: never.
+    /// Returns the time at which `verdict` may change even if no further check result arrives. Returns `None` if there is no such time.
     pub fn deadline(&self, since: u64, ready: bool) -> Option<u64> {
         self.limits.filter(|_| !ready).map(|limits| since + limits.grace_ms)
     }
 
-    /// The text for people: see `TaskSeen::unhealthy`. `ready`: the task runs.
+    /// Returns the status text for users (see `TaskSeen::unhealthy`). `ready` says whether the task is running.
     pub fn text(&self, ready: bool) -> Option<String> {
         self.starting.as_ref().filter(|_| !ready).map(|(text, _)| text.clone()).or_else(|| self.restarted.clone())
     }

@@ -1,4 +1,5 @@
-//! This node's lease (`model::lease`): which tasks may run now, and what the runtime knows of it.
+//! Tracks this node's lease, a time-limited permission from the leader to run certain tasks (see `model::lease`). Decides which tasks may
+//! run now, and when the lease must be passed to the task runtime.
 
 use crate::model::{lease::Lease, service::ServiceSpec, task::TaskCall};
 
@@ -7,10 +8,10 @@ pub(super) struct HeldLease {
     /// When this node asked for its newest lease. `None`: this process has no lease, but the runtime may still hold the lease of an earlier
     /// process.
     since: Option<u64>,
-    /// The value that the runtime got last.
+    /// The value of `since` that was last sent to the runtime.
     told: Option<u64>,
-    /// The runtime has refused or ended a task. The lease may really have expired, because the runtime's clock also counts the time in
-    /// which the machine sleeps.
+    /// True if the runtime has refused or ended a task because it considers the lease expired. The runtime may be right even if this
+    /// process disagrees, because only the runtime's clock includes the time in which the machine was suspended.
     is_doubted: bool,
 }
 
@@ -37,8 +38,8 @@ impl HeldLease {
         self.since.filter(|_| !self.is_doubted).map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
-    /// The call that the runtime needs, if it needs one. Not every lease is passed on, because a worker gets one each second and the
-    /// runtime writes each lease to the disk.
+    /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most leases are skipped, because a worker gets
+    /// a new lease each second and the runtime writes each lease to the disk.
     pub fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
         let is_news = |since: &u64| !self.is_doubted && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since);
         let since_ms = self.since.filter(is_news)?;

@@ -25,13 +25,13 @@ struct Fetch {
 enum Phase {
     /// The fetch begins at this time.
     Waiting(u64),
-    /// The node has this much of the image, in percent.
+    /// The download is in progress. The value is the completed percentage.
     Fetching(u8),
     There,
 }
 
 impl NextImages {
-    /// Sets all images that are wanted now. Continues with those that were wanted before.
+    /// Sets all images that are wanted now. An image that was already wanted keeps the progress of its fetch.
     pub fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {
@@ -41,9 +41,10 @@ impl NextImages {
         }
     }
 
-    /// Takes the runtime's news about an image. `again_after`: how long to wait after this many failures.
+    /// Handles the runtime's progress report about an image. `again_after` maps the number of earlier failures to the wait before the next
+    /// attempt.
     pub fn handle(&mut self, task: TaskNumber, version: u64, news: ImageNews, now: u64, again_after: impl Fn(u32) -> u64) {
-        // The news can be about an image that is not wanted any more.
+        // The report can be about an image that is not wanted any more.
         let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version) else { return };
         match news {
             ImageNews::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
@@ -59,7 +60,8 @@ impl NextImages {
         }
     }
 
-    /// The calls for the runtime that are due. `runs`: whether the task runs. `login`: the login for the image's registry.
+    /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is running. `login` returns the
+    /// credentials for an image's registry.
     pub fn poll(
         &mut self,
         now: u64,

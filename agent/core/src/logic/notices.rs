@@ -1,8 +1,10 @@
-//! Decides which problems are new and which have ended, for the notices of the cluster's option `notify`.
+//! Decides which problems of the cluster are new and which have ended. The leader reports these changes in *notices*, which it posts to the
+//! URL in the cluster's option `notify`.
 //!
 //! Many problems come and go within seconds, for example while a program starts again and again, or while an update runs. So a notice
-//! reports a problem only once it has lasted for a while, and its end only once it was absent for a while. The replicated state contains
-//! what was posted. So a new leader neither repeats a notice nor forgets the end of a problem.
+//! reports a problem only once it has lasted for a while. It reports the end of a problem only once the problem has been absent for a
+//! while. The replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets the end of a
+//! problem.
 
 use super::state::bounded;
 use crate::model::{
@@ -11,7 +13,7 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// A post without an answer for this long has failed.
+/// An HTTP post that gets no answer for this long is treated as failed.
 const UNANSWERED_MS: u64 = 60_000;
 /// The wait after a failed post doubles each time, up to this.
 const WAIT_MS_MAX: u64 = 600_000;
@@ -24,7 +26,7 @@ pub struct Notices {
     looked_at: Option<u64>,
     problems: BTreeMap<String, Seen>,
     post: Option<Post>,
-    /// What was posted, until the replicated state says the same.
+    /// The problems that have been posted. They are kept here until the replicated state has recorded them.
     unrecorded: Option<Posted>,
     failed: u32,
     not_before: u64,
@@ -44,7 +46,7 @@ struct Seen {
 #[derive(Debug)]
 struct Post {
     since: u64,
-    /// What the state must contain after this post.
+    /// The set of posted problems that the replicated state must record if this post succeeds.
     then: Posted,
 }
 
@@ -53,8 +55,8 @@ impl Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
-    /// Whether it is time to look for news. The leader looks rarely, because the list of problems needs a run of the whole plan, which is
-    /// expensive.
+    /// Whether it is time to check for new and ended problems. The leader checks rarely, because the list of problems needs a run of the
+    /// whole plan, which is expensive.
     pub fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
     }
@@ -63,11 +65,11 @@ impl Notices {
         self.after_ms / 4
     }
 
-    /// Takes the problems as they are now.
+    /// Records the current list of problems.
     pub fn look(&mut self, problems: Vec<Problem>, posted: Option<&Posted>, now: u64) {
         if self.looked_at.replace(now).is_none() {
-            // This leader has just begun to look. It may need some time to notice the problems that an earlier leader posted, so it assumes
-            // that they still exist.
+            // This is the leader's first check. The leader may need some time to notice the problems that an earlier leader posted, so it
+            // assumes that they still exist.
             let known = posted.into_iter().flatten();
             self.problems.extend(known.map(|(about, text)| (about.clone(), Seen { text: text.clone(), since: now, last: now })));
         }
@@ -82,12 +84,12 @@ impl Notices {
         self.unrecorded = self.unrecorded.take().filter(|unrecorded| Some(unrecorded) != posted);
     }
 
-    /// What was posted, but is missing in the state.
+    /// Returns the posted problems if the replicated state has not recorded them yet.
     pub fn unrecorded(&self) -> Option<&Posted> {
         self.unrecorded.as_ref()
     }
 
-    /// The next notice with its number, if there is news and no other notice is under way.
+    /// Returns the next notice and its number, if there is something to report and no other notice is under way.
     pub fn next(&mut self, url: &str, cluster: &str, posted: Option<&Posted>, now: u64) -> Option<(u32, Notice)> {
         if self.post.is_some() || self.unrecorded.is_some() || now < self.not_before {
             return None;
@@ -111,7 +113,7 @@ impl Notices {
         Some((self.number, Notice { url: url.into(), cluster: cluster.into(), is_first, begun, ended, more }))
     }
 
-    /// The post with this number succeeded or failed.
+    /// Records the outcome of the post with this number.
     pub fn answered(&mut self, number: u32, outcome: Result<(), String>, now: u64) {
         if number != self.number {
             return;
@@ -139,8 +141,8 @@ mod tests {
 
     const AFTER_MS: u64 = 20_000;
 
-    /// Looks every five seconds during `seconds`. Returns what was posted: when, `+` begun or `-` ended, and the subject. Each post
-    /// succeeds and is recorded at once.
+    /// Calls `look` every five seconds during `seconds`. Returns one line for each posted change: the second, `+` (begun) or `-` (ended),
+    /// and the subject of the problem. Each post succeeds and is recorded at once.
     fn play(
         notices: &mut Notices,
         posted: &mut Option<Posted>,

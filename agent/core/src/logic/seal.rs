@@ -1,9 +1,10 @@
-//! Encrypts secrets: for the replicated state with a key that only managers have, and for a node's disk with the node's own key.
+//! Encrypts secrets. Secrets in the replicated state are encrypted with a key that only managers have. Secrets on a node's disk are
+//! encrypted with the node's own key.
 //!
-//! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the name, so a value that was moved to another name cannot be
-//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). So equal nonces mean equal plain texts. This
-//! scheme needs no random numbers, and no counter (a restored backup would set a counter back). The same value always gives the same bytes:
-//! the state can tell that a secret was set again and did not change.
+//! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the secret's name, so a value that was moved to another name cannot be
+//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). So a nonce is reused only for the same
+//! plaintext, which is safe. This scheme needs no random numbers, and no counter (a restored backup would set a counter back). The same
+//! value always gives the same bytes, so the state can detect that a secret was set to the value that it already had.
 
 use ring::{
     aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey},
@@ -34,7 +35,7 @@ impl Sealer {
     /// Encrypts a value. `name`: what the value belongs to; it is not encrypted.
     pub fn seal(&self, name: &[u8], value: &[u8]) -> Vec<u8> {
         let mut nonce = hmac::Context::with_key(&self.nonces);
-        // The length separates the name from the value.
+        // Include the length of the name, so that different pairs of name and value never give the same input.
         [&name.len().to_be_bytes(), name, value].iter().for_each(|part| nonce.update(part));
         let nonce: [u8; NONCE_LEN] = *nonce.sign().as_ref().first_chunk().expect("a SHA-256 is longer than a nonce");
         let mut bytes = value.to_vec();

@@ -1,8 +1,9 @@
-//! Decides which work a node gives up when memory runs out, so that the kernel does not kill the whole process.
+//! Decides which work a node drops when memory runs out, so that the kernel does not kill the whole process.
 //!
 //! Under a memory limit (a control group's memory.max), the kernel kills a process that needs more memory. To avoid this, the node first
-//! gives up the script executor and new connections, then requests. It gives up its place in the Raft group last. The threshold for leaving
-//! a level is lower than the threshold for entering it, so that a node near the limit does not switch back and forth.
+//! stops the script executor and refuses new connections. Next it refuses requests. It keeps working as a member of the Raft group for as
+//! long as possible. The threshold for leaving a level of memory pressure is lower than the threshold for entering it, so that a node near
+//! the limit does not switch back and forth.
 
 /// How scarce memory is, and so how much work a node accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -19,7 +20,8 @@ pub enum MemoryPressure {
 const HIGH: (u128, u128) = (70, 60);
 const CRITICAL: (u128, u128) = (85, 75);
 
-/// The next level after `before`. `used` is the number of bytes in use that the kernel cannot reclaim, and `cap` is the memory limit.
+/// Returns the new level, given the previous level `before`. `used` is the number of bytes in use that the kernel cannot reclaim, and `cap`
+/// is the memory limit.
 pub fn next_pressure(before: MemoryPressure, used: u64, cap: u64) -> MemoryPressure {
     let percent = u128::from(used) * 100 / u128::from(cap.max(1));
     let holds = |pressure, (begins, ends): (u128, u128)| percent >= if before >= pressure { ends } else { begins };

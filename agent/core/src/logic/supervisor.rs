@@ -1,13 +1,15 @@
-//! Supervises this node's tasks: orders and process events go in, calls to the runtime come out.
+//! Supervises this node's tasks: the inputs are orders (which tasks the node must run) and process events, and the outputs are calls to the
+//! task runtime.
 //!
-//! A task starts only under three conditions. The runtime has reported which tasks were on disk when the daemon started, because they may
-//! still run. The orders are trusted: a leader has sent them since the daemon started, or no manager has answered for a while. And no task
-//! that was moved to another node still runs on this node. Without trusted orders, running tasks keep running.
+//! A task starts only if three conditions hold. First, the runtime has reported which tasks were on disk when the daemon started, because
+//! these tasks may still run. Second, the orders are *trusted*. That means that a leader has sent them since the daemon started, or that no
+//! manager has answered for a while. Third, no task that was moved to another node still runs on this node. Without trusted orders, running
+//! tasks keep running.
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
 //!
-//! A task that needs a lease (`model::lease`) runs only while the node has one. If the task stops because the lease has expired, its
-//! restart policy does not apply.
+//! A task that needs a lease (a time-limited permission from the leader, see `model::lease`) runs only while the node has a valid lease. If
+//! the task stops because the lease has expired, its restart policy does not apply.
 
 use super::{
     lease::HeldLease,
@@ -83,7 +85,7 @@ impl TaskSupervisor {
         self.trusted = trusted;
     }
 
-    /// The leader has granted the lease that this node requested at the time `since`.
+    /// Records that the leader has granted the lease that this node requested at the time `since`.
     pub fn renew_lease(&mut self, since: u64) {
         self.lease.renew(since);
     }
@@ -121,7 +123,7 @@ impl TaskSupervisor {
         })
     }
 
-    /// The runtime has reported everything that was on disk.
+    /// Called once the runtime has reported all tasks that it found on disk.
     pub fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
         self.found = true;
         for order in orders {
@@ -133,7 +135,7 @@ impl TaskSupervisor {
         }
         for (number, event) in std::mem::take(&mut self.early) {
             self.handle(number, event, now);
-            // Before the daemon restarted, it may have paused the task, even if the task was not ready yet.
+            // Whether the task is paused is unknown. The daemon may have paused it before restarting, even if the task was not ready yet.
             if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.runs()) {
                 entry.paused = None;
             }
@@ -226,7 +228,7 @@ impl TaskSupervisor {
             self.hold(now, &mut calls);
         }
         self.pass_grace(now);
-        // Without trusted orders, no task starts again, so do not end unhealthy tasks.
+        // Without trusted orders, an ended task could not be restarted, so do not end unhealthy tasks.
         if self.trusted {
             self.send_secrets(&mut calls);
             self.stop_unhealthy(now, &mut calls);
@@ -304,7 +306,8 @@ impl TaskSupervisor {
                     let continues = entry.paused == Some(true) && hold.is_none();
                     entry.pause(*number, hold == Some(Hold::Pause), calls);
                     if continues && entry.health.is_checked() {
-                        // The time of the pause does not count.
+                        // A paused task cannot answer health checks. So forget its failures, and restart the grace period if the task is
+                        // not ready yet.
                         entry.health.forgive();
                         entry.phase = Phase::Up { since: if ready { since } else { now }, ready };
                     }

@@ -1,4 +1,4 @@
-//! One task of this node: what it does now, and what follows when it ends.
+//! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
 use super::{health::TaskHealth, state::bounded};
 use crate::model::{
@@ -21,16 +21,16 @@ pub(super) struct Entry {
     /// Consecutive failed attempts to fetch the image.
     pub failed_fetches: u32,
     pub pid: u32,
-    /// The task must stop only for now, because too few nodes are alive.
+    /// The task is stopped only temporarily, because too few nodes are alive.
     pub held: bool,
-    /// Whether the processes are paused; `None` if the task already ran when the daemon started.
+    /// Whether the processes are paused; `None` if that is unknown, because the task was already running when the daemon started.
     pub paused: Option<bool>,
     pub ports: BTreeMap<u16, u16>,
     pub listening: Option<Vec<u16>>,
     pub exit: Option<Exit>,
     pub error: String,
     pub health: TaskHealth,
-    /// The runtime needs the task's secrets to check it.
+    /// The runtime needs the task's secrets to run its health check.
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
@@ -119,8 +119,8 @@ impl Entry {
         }
     }
 
-    /// When the task counts as running, unless the runtime reports it as ready before. `None`: it already counts as running, a health check
-    /// decides, or no process runs.
+    /// Returns the time at which the task's grace period ends. The task then counts as running, even if the runtime has not reported it as
+    /// ready. Returns `None` if the task already counts as running, if it has a health check, or if no process runs.
     pub fn ready_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready: false } if !self.health.is_checked() => Some(since + self.spec().grace_ms),

@@ -1,10 +1,12 @@
-//! Join tokens: `DISCO1-<CA digest>-<secret>`, derived from the keyring and never stored.
+//! Creates and checks join tokens, which have the form `DISCO1-<CA digest>-<secret>`. A token is derived from the managers' keyring, and is
+//! never stored.
 //!
-//! The secret of a launch token is an HMAC over the launch's operation, so that a new leader can repeat the identical launch and check
-//! its token. The secret of a person's token is an HMAC over the request for it, so that a retried request gets the same token.
+//! A launch token is for a machine that the cluster launches. Its secret is an HMAC over the launch's operation id, so that a new leader
+//! can repeat the identical launch and check its token. A person's token is one that an administrator has requested. Its secret is an HMAC
+//! over the id of that request, so that a retried request gets the same token.
 //!
 //! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request with that key, so it never sends the
-//! secret, and the state stores only the public half. Builds before kind 6 stored the SHA-256 itself: their tokens have the same key pairs,
+//! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Their tokens have the same key pairs,
 //! and remain valid.
 
 use crate::model::{
@@ -60,7 +62,7 @@ pub fn key_of(secret: &str) -> TokenKey {
     key_of_hash(&sha256(secret.as_bytes())).expect("SHA-256 has 32 bytes, as many as a seed")
 }
 
-/// The same key from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
+/// Derives the same key as `key_of`, but from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
 pub fn key_of_hash(hash: &[u8]) -> Option<TokenKey> {
     let pair = Ed25519KeyPair::from_seed_unchecked(hash).ok()?;
     Some(TokenKey(pair.public_key().as_ref().to_vec()))

@@ -1,8 +1,8 @@
-//! Decides when a node tells its service manager that it is still alive.
+//! Decides when a node tells its service manager (such as systemd) that it is still alive.
 //!
-//! The service manager kills a process that is silent for too long. Each message wakes up the service manager, and an idle node must also
-//! wake up to send it. So once a quarter of the time limit has passed, the node sends the message when something else wakes it. If nothing
-//! has woken it after half of the time limit, it wakes up only to send the message.
+//! The service manager kills a process that is silent for too long. But wake-ups cost CPU time, so the node tries to send the message when
+//! it is awake anyway. Once a quarter of the time limit has passed, it sends the message at its next wake-up. If nothing has woken it after
+//! half of the time limit, it wakes up only to send the message.
 
 /// When the last message was sent, and how soon the next one must be.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -30,7 +30,7 @@ pub struct AdminRecord {
     /// Raw ed25519 key. It stays the same when the certificate is renewed.
     #[n(1)]
     pub key: PublicKey,
-    /// The client that asked for the first certificate, as text for people.
+    /// The client that asked for the first certificate, as text for display.
     #[n(2)]
     pub issued_by: String,
     #[n(3)]
@@ -81,7 +81,8 @@ pub struct AdminAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotAdmitted {
     Revoked,
-    /// The certificate is not in this node's copy of the list. The copy may also be older than the certificate.
+    /// The certificate is not in this node's copy of the list. The certificate may still be valid, if it was issued after the copy was last
+    /// updated.
     Unlisted,
 }
 

@@ -1,9 +1,10 @@
 //! Replacing one certificate authority (CA) with another.
 //!
 //! First every node learns to trust the new CA (`Introduced`). Then each node gets a second certificate, signed by the new CA
-//! (`Certifying`). Then servers show that certificate (`Showing`). At the end, the nodes stop trusting the old CA. Clients show the new
-//! certificate as soon as they have it. So a node that is one step behind or ahead of another can still connect to it. A joining node or an
-//! administrator that knows only the old CA can connect until the stage `Showing` begins.
+//! (`Certifying`). Then each node presents that certificate when it acts as a TLS server (`Showing`). At the end, the nodes stop trusting
+//! the old CA. As a TLS client, a node presents the new certificate as soon as it has it. With this order, a node that is one step behind
+//! or ahead of another can still connect to it. A joining node or an administrator that knows only the old CA can connect until the stage
+//! `Showing` begins.
 
 use super::admin::AdminAccess;
 use alloc::vec::Vec;
@@ -19,7 +20,7 @@ pub enum Stage {
     /// Nodes get certificates from the new CA.
     #[n(1)]
     Certifying,
-    /// Servers show the certificates from the new CA, and new tokens name the new CA, which is now the CA in force.
+    /// Servers show the certificates from the new CA, and new tokens name the new CA, which is now the active CA.
     #[n(2)]
     Showing,
 }
@@ -37,7 +38,7 @@ impl Stage {
 /// The replacement in progress, replicated.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Rotation {
-    /// The certificate (DER) of the CA that is not in force. Before `Showing`, that is the new CA; from `Showing` on, it is the old CA.
+    /// The certificate (DER) of the inactive CA. Before `Showing`, that is the new CA; from `Showing` on, it is the old CA.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
     #[n(1)]
@@ -50,13 +51,14 @@ pub struct Authorities {
     /// CA certificates (DER), newest last. Empty if this node does not know them (yet).
     #[n(0)]
     pub trusted: Vec<Certificate>,
-    /// Whether the node needs a second certificate, signed by the last CA.
+    /// Whether the node needs a second certificate, signed by the last CA in `trusted`.
     #[n(1)]
     pub certify: bool,
     /// Grows with every step of the replacement, so that no node returns to an earlier step.
     #[n(2)]
     pub version: u64,
-    /// Servers show the certificate that the last CA signed; otherwise the one that the first CA signed.
+    /// If true, the node's server presents the certificate from the last CA in `trusted`. Otherwise it presents the certificate from the
+    /// first CA.
     #[n(3)]
     pub show_newest: bool,
     /// The administrators to admit. `None`: the cluster keeps no list yet, and every administrator's certificate is accepted.

@@ -1,4 +1,4 @@
-//! What cluster.js says about a project's volumes and their copies. By default, each volume is copied to another node every night.
+//! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
     limits::{
@@ -30,10 +30,10 @@ pub struct Backups {
     /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
-    /// How long copies are kept at least; `None`: `limits::COPIES_KEPT_MS`.
+    /// The minimum time for which copies are kept; `None`: `limits::COPIES_KEPT_MS`.
     #[n(7)]
     pub keep_ms: Option<u64>,
-    /// The most bytes that volumes may take, by their names.
+    /// The size limit of each volume in bytes, by the volume's name.
     #[n(11)]
     #[cbor(default)]
     pub sizes: BTreeMap<String, u64>,
@@ -42,7 +42,7 @@ pub struct Backups {
 /// How one volume is copied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Backup {
-    /// The time between two copies. `None`: the volume is copied only when a person asks.
+    /// The time between two copies. `None`: the volume is copied only when a user asks.
     #[n(0)]
     pub every_ms: Option<u64>,
     /// A command that runs in the volume's service before each copy; empty: none.
@@ -54,12 +54,12 @@ pub struct Backup {
     /// Patterns of files that copies leave out.
     #[n(3)]
     pub skip: Vec<String>,
-    /// If the volume's node is silent for this long, the newest copy takes the volume's place. `None`: a person decides.
+    /// If the volume's node is silent for this long, the volume is restored from its newest copy. `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
 }
 
-/// For volumes that cluster.js does not name.
+/// The default options, for volumes that have none in cluster.js.
 pub static NIGHTLY: Backup =
     Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 

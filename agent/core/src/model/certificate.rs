@@ -1,5 +1,5 @@
 //! Certificates for the public names of services. The cluster orders them from a certificate authority by ACME (RFC 8555) and renews them,
-//! unless a person has set one as a secret.
+//! unless the user supplies a certificate as a secret.
 //!
 //! Only the leader orders certificates. Each step is a command in the log, so a new leader can continue an order that an earlier leader
 //! began. The state contains private keys in encrypted form only (`logic/seal.rs`).
@@ -23,8 +23,8 @@ pub struct CertificateAuthority {
     pub root: Option<String>,
 }
 
-/// Authorities that people need not write as a URL. Browsers do not trust the certificates of `staging`, which has higher limits and is for
-/// trials.
+/// Authorities that users can select by name instead of by URL. Browsers do not trust the certificates of `staging`, which has higher
+/// limits and is meant for tests.
 const NAMED: [(&str, &str); 2] = [
     ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
     ("staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
@@ -42,7 +42,7 @@ impl CertificateAuthority {
     }
 
     /// # Errors
-    /// What is wrong with it, as text for people.
+    /// The URL or the root certificate is invalid. The error is a message for the user.
     pub fn check(&self) -> Result<(), String> {
         let is_plain = |c: char| c.is_ascii_graphic() && !"\"<>\\".contains(c);
         if !self.url.starts_with("https://") || self.url.len() > AUTHORITY_URL_BYTES_MAX || !self.url.chars().all(is_plain) {
@@ -56,7 +56,7 @@ impl CertificateAuthority {
         Ok(())
     }
 
-    /// As people write it in cluster.js.
+    /// Returns the authority's name or URL, as users write it in cluster.js.
     pub fn name(&self) -> &str {
         NAMED.iter().find(|(_, url)| *url == self.url).map_or(&self.url, |(name, _)| name)
     }
@@ -76,7 +76,7 @@ pub struct Certificates {
 /// The key by which authorities know this cluster. It is the same for all authorities.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
-    /// Each node answers challenges with it. It is not secret.
+    /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not secret.
     #[n(0)]
     pub thumbprint: String,
     /// The private key, encrypted.
@@ -132,14 +132,14 @@ pub struct CertificateOrder {
     pub key: Vec<u8>,
     #[n(3)]
     pub since_ms: u64,
-    /// The authority may have issued the certificate.
+    /// True once the cluster has decided to finalize the order. From then on, the authority may have issued the certificate.
     #[n(4)]
     pub is_finalized: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateProblem {
-    /// Text for people.
+    /// A message for the user.
     #[n(0)]
     pub why: String,
     /// How many orders failed since the last certificate.
@@ -153,7 +153,7 @@ pub struct CertificateProblem {
     pub source: Option<String>,
 }
 
-/// The authority was asked to issue a certificate.
+/// Records that an authority was asked to issue a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Finalized {
     /// The URL of the authority.
@@ -270,7 +270,7 @@ pub enum CertificateCall {
         /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, machines cannot reach their
         /// own public address, although the authority can.
         even_if_silent: bool,
-        /// See `Continue`. If this is set, it does not matter where the name leads.
+        /// See `Continue::dns`. If this is set, the name does not have to lead to this cluster.
         dns: Option<DnsAccess>,
     },
     /// Do the next step of this order that is possible now.
@@ -314,12 +314,12 @@ pub enum Certified {
     Pending {
         wait_ms: Option<u64>,
     },
-    /// No order has begun or ended. A later attempt may succeed.
+    /// The step could not be done now, and changed no order. A later attempt may succeed.
     NotNow {
         why: String,
         wait_ms: Option<u64>,
     },
-    /// The secret has a certificate for the name, and its key.
+    /// The secret contains a certificate for the name, and the matching private key.
     Brought {
         source: String,
         chain: String,
@@ -339,7 +339,7 @@ pub enum Certified {
     },
 }
 
-/// The certificate of a public name, for people.
+/// The certificate of a public name, as the status shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateView {
     pub name: String,

@@ -51,7 +51,7 @@ pub enum ProjectChange {
     },
     #[n(10)]
     SecretRemove(#[n(0)] String),
-    /// A person changes the links of a service. `links` maps each link's name to its new target. `None` removes the link.
+    /// A user changes the links of a service. `links` maps each link's name to its new target. `None` removes the link.
     #[n(11)]
     Links {
         #[n(0)]

@@ -1,7 +1,7 @@
 //! The encoding of the log and the snapshot: one version byte, then CBOR (RFC 8949) with numbered fields.
 //!
-//! Because fields are numbered, a newer build can add a field: an older build skips it, and a newer build reads a missing field as `None`
-//! or its default.
+//! Because fields are numbered, a newer build can add a field: an older build skips the unknown field, and a newer build reads a missing
+//! field as `None` or its default.
 
 use alloc::vec::Vec;
 use core::fmt;

@@ -1,8 +1,8 @@
 //! The commands in the log. Only `logic/state/apply.rs` applies them.
 //!
-//! A kind is a generation of commands. Everything that one release adds, whether a new command or a new field of an old one, has the same
-//! new kind and raises `KINDS_KNOWN`. A command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its kind.
-//! `tests/commands` records the bytes and the kind of every command.
+//! A kind is a generation of commands. Everything that one release adds, whether a new command or a new field of an old one, gets the same
+//! new kind, and that release raises `KINDS_KNOWN`. A command may enter the log only once the replicated limit (`State::kinds_allowed`)
+//! permits its kind. `tests/commands` records the bytes and the kind of every command.
 
 use super::{
     admin::{Issuer, PublicKey},
@@ -53,8 +53,8 @@ pub struct Proposal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
-    // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`).
-    // ---- what people ask for
+    // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`). ---- what users
+    // ask for
     #[n(1)]
     Scale(#[n(0)] u32),
     #[n(2)]
@@ -89,7 +89,7 @@ pub enum Command {
     },
     #[n(6)]
     TokenRevoke(#[n(0)] String),
-    /// A person or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
+    /// An administrator or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
     /// terminated.
     #[n(7)]
     NodeRemove(#[n(0)] NodeId),
@@ -169,13 +169,14 @@ pub enum Command {
     #[n(25)]
     Leading(#[n(0)] NodeId),
     // ---- scripts and services (kind 2)
-    /// A new version of the script's modules, which is in force from here on.
+    /// A new version of the script's modules, which is active from this entry on.
     #[n(30)]
     ModulesPut(#[n(0)] BTreeMap<String, String>),
-    /// Returns to the version before the one in force.
+    /// Returns to the version before the active one.
     #[n(31)]
     ModulesRollback,
-    /// What `configure` of this module version declared (fenced). If it equals the last declaration, nothing changes.
+    /// What the script's hook `configure` declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
+    /// declaration, nothing changes.
     #[n(32)]
     Declare {
         #[n(0)]
@@ -189,7 +190,7 @@ pub enum Command {
     /// `leader()` completed in this term.
     #[n(34)]
     ScriptLed(#[n(0)] u64),
-    /// Creates or changes one service, for a script's hook (fenced) or a person.
+    /// Creates or changes one service, for a script's hook (fenced) or a user.
     #[n(35)]
     ServiceSet {
         #[n(0)]
@@ -210,7 +211,7 @@ pub enum Command {
     ServiceRollback(#[n(0)] String),
     #[n(39)]
     ServiceRemove(#[n(0)] String),
-    /// A person drains a node (true), or lets it take tasks again (false).
+    /// An administrator drains a node (true), or lets it take tasks again (false).
     #[n(40)]
     NodeDrain {
         #[n(0)]
@@ -251,8 +252,8 @@ pub enum Command {
         roll: Rollout,
     },
     // ---- membership by hand (kind 3)
-    /// A person promotes or demotes this node. The plan swaps this node with another one, as soon as another node can give up its seat or
-    /// take the seat over.
+    /// An administrator promotes or demotes this node. The plan carries this out as soon as it finds another node with which this node can
+    /// swap roles.
     #[n(46)]
     NodePrefer {
         #[n(0)]
@@ -265,12 +266,12 @@ pub enum Command {
     MinNodes {
         #[n(0)]
         below: bool,
-        /// Number of live nodes, for people.
+        /// Number of live nodes, for the text of the event.
         #[n(1)]
         live: u32,
     },
     // ---- replacing the CA (kind 5)
-    /// This CA (certificate, DER) will replace the one in force. Every member of the group already has its key.
+    /// This CA (certificate, DER) will replace the active CA. Every member of the group already has its key.
     #[n(48)]
     CaIntroduce(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
     /// Ends this stage of the replacement. Refused while a node is not ready for the next stage, unless `force` is set.
@@ -296,7 +297,7 @@ pub enum Command {
     /// Changes nothing. Each member records the digest of its state at this entry, so that members can be compared.
     #[n(52)]
     StateCheck,
-    /// The plan ends a machine. Refused if the reason is no longer true: before the entry was applied, a person may have asked for more
+    /// The plan ends a machine. Refused if the reason is no longer true: before the entry was applied, a user may have asked for more
     /// nodes, or the node may have returned.
     #[n(55)]
     InstanceEnd {
@@ -317,7 +318,7 @@ pub enum Command {
     #[n(90)]
     Volume(#[n(0)] VolumeChange),
     // ---- pushed images (kind 7)
-    /// From now on, this name stands for this image, which all managers have.
+    /// From now on, this name refers to this image, which all managers have.
     #[n(95)]
     ImageSet {
         /// As `image::full_name` returns it.
@@ -331,7 +332,7 @@ pub enum Command {
     /// Removes a pushed image by its full name.
     #[n(96)]
     ImageRemove(#[n(0)] String),
-    /// A person updates the image of one service. Refused if the service uses an image with another name by now.
+    /// A user updates the image of one service. Refused if the service uses an image with another name by now.
     #[n(97)]
     ServiceImage {
         #[n(0)]
@@ -375,7 +376,7 @@ pub enum Command {
         #[n(2)]
         labels: BTreeMap<String, String>,
     },
-    /// The leader has posted a notice: these are now the problems that were posted and have not ended (kind 7).
+    /// The leader has posted a notice. The value is the new list of the problems that were posted and have not ended (kind 7).
     #[n(111)]
     Noticed(#[n(0)] Posted),
     /// Creates a service with one task that has the environment of the named service. `disco run` then runs a program in that task (kind
@@ -414,8 +415,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command's topic, which decides who may request the command. There is no catch-all: a new command does not compile before its
-    /// author has chosen a topic here.
+    /// The command's topic, which decides who may request the command. The `match` has no catch-all arm, so the code fails to compile until
+    /// a new command gets a topic here.
     pub fn topic(&self) -> Topic {
         use self::Command::*;
         match self {
@@ -442,7 +443,7 @@ impl Command {
         }
     }
 
-    /// Whether the command adds user data to the state, from people or scripts.
+    /// Whether the command adds user data to the state, from users or scripts.
     pub fn adds(&self) -> bool {
         use self::Command::*;
         match self {

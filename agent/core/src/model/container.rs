@@ -1,4 +1,4 @@
-//! Tasks that run in a container: what a service declares, and what its image says.
+//! Tasks that run in a container: what a service declares, and what the configuration of its image contains.
 
 use super::{
     digest::Digest,
@@ -15,8 +15,8 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The suffix in the name of an image that carries files from beside cluster.js. Without it, the folder `./web` could have the same name as
-/// the image that `build: "./web"` makes.
+/// The suffix in the name of an image that packs a file or folder from the folder of cluster.js. Without it, the folder `./web` could have
+/// the same name as the image that `build: "./web"` makes.
 pub(super) const FILES_SUFFIX: &str = ":files";
 
 /// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
@@ -30,7 +30,7 @@ pub struct ContainerSpec {
     pub entrypoint: Option<Vec<String>>,
     #[n(2)]
     pub mounts: Vec<Mount>,
-    /// Folders inside the container that are empty at each start and lie in memory.
+    /// Folders inside the container that are empty at each start and are kept in memory.
     #[n(3)]
     pub tmpfs: Vec<String>,
     /// Size of /dev/shm in bytes; `None`: 64 MiB, as Docker does.
@@ -41,7 +41,7 @@ pub struct ContainerSpec {
     pub read_only: bool,
     #[n(6)]
     pub hostname: Option<String>,
-    /// Whether a small first process reaps processes without a parent and forwards signals.
+    /// Whether a small first process reaps orphaned processes and forwards signals.
     #[n(7)]
     pub init: bool,
     /// Whether the task uses the node's network and not a network namespace of its own.
@@ -127,7 +127,7 @@ impl ContainerSpec {
 
     /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // No `..`: a new field must be added here before this compiles.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let ContainerSpec {
             image,
             entrypoint,
@@ -179,7 +179,7 @@ impl ContainerSpec {
         self.mounts.iter().filter_map(|mount| mount.source.volume())
     }
 
-    /// The paths beside cluster.js whose content is unknown.
+    /// The mounted paths beside cluster.js for which `disco` has not supplied the content yet.
     pub fn missing_files(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Local(LocalFiles { path, packed: None, volume: None }) => Some(path.as_str()),
@@ -203,15 +203,15 @@ pub struct Image {
     /// As it was declared: `postgres:16`.
     #[n(0)]
     pub name: String,
-    /// The digest of the manifest that the name stood for when the service was declared or got a newer image. So all nodes run the same
+    /// The digest of the manifest that the name referred to when the service was declared or got a newer image. So all nodes run the same
     /// image. `None` only while the declaration is read.
     #[n(1)]
     pub digest: Option<Digest>,
 }
 
 impl Image {
-    /// The host of its registry, with a port if there is one. Like Docker, takes the first part of the name for a host only if it has a dot
-    /// or a port, or is `localhost`; otherwise the image is from Docker Hub.
+    /// The host of its registry, with a port if there is one. As in Docker, the first part of the name is a host only if it has a dot or a
+    /// port, or is `localhost`. Otherwise the image is from Docker Hub.
     pub fn registry(&self) -> &str {
         match self.name.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -259,7 +259,7 @@ pub enum MountSource {
 /// A file or folder beside cluster.js, as a container gets it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LocalFiles {
-    /// As declared: `./site`; in the cluster with the project: `blog/./site`.
+    /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
     #[n(0)]
     pub path: String,
     /// Its content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
@@ -310,7 +310,7 @@ impl MountSource {
         }
     }
 
-    /// As cluster.js names it.
+    /// Returns the source as it is written in cluster.js.
     pub fn as_declared(&self) -> &str {
         match self {
             MountSource::Volume(source) | MountSource::Node(source) => source,
@@ -320,7 +320,7 @@ impl MountSource {
 }
 
 /// As cluster.js declares it: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the first digits of
-/// its digest follow, so that `disco plan` shows when their content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+/// its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;

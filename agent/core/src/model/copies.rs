@@ -35,7 +35,7 @@ pub struct Repository {
     /// The newest copy; `None`: the first one is not ready yet.
     #[n(2)]
     pub newest: Option<CopyRecord>,
-    /// A person or the plan has asked for a copy, and that copy is not ready yet.
+    /// A user or the plan has asked for a copy, and that copy is not ready yet.
     #[n(3)]
     pub is_due: bool,
     /// Why the last operation on this repository failed; empty if it did not fail.
@@ -44,10 +44,11 @@ pub struct Repository {
     /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// The plan, not a person, asked for the copy that is due. Size limits then apply if it is the first copy in this repository.
+    /// True if the copy that is due was requested by the plan and not by a user. If such a copy is the first in this repository, it is made
+    /// only if it stays within size limits.
     #[n(7)]
     pub is_planned: bool,
-    /// The time of the newest copy that was read back.
+    /// The time of the newest copy that was read back to verify it.
     #[n(8)]
     pub proved_ms: Option<u64>,
     /// When the first copy was asked for.
@@ -89,7 +90,7 @@ impl EarlierCopy {
     }
 }
 
-/// Who has the files of a repository.
+/// Where the files of a repository are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Keeper {
     #[n(0)]
@@ -135,7 +136,7 @@ impl Repository {
         Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
     }
 
-    /// The snapshot of the copy with this time, or of the newest copy. Its id may be shortened.
+    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest copy. The id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
         let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
         let earlier = self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
@@ -160,7 +161,7 @@ pub struct Move {
     /// In the order of their names.
     #[n(3)]
     pub parts: Vec<MovePart>,
-    /// How many parts have completed the step.
+    /// How many of `parts` have completed the current step.
     #[n(4)]
     pub done: u32,
     /// How often the next part has failed in this step.
@@ -184,7 +185,7 @@ pub enum MoveStep {
     /// Most of the data is copied while the services run.
     #[n(0)]
     Early,
-    /// The services end, and then the rest is copied.
+    /// The services are stopped, and then the rest is copied.
     #[n(1)]
     Last,
     /// The new volumes get the data of the last copies.
@@ -239,7 +240,7 @@ pub struct CopyRecord {
     /// The size of all files.
     #[n(2)]
     pub bytes: u64,
-    /// All data of the copy was read back from the other node, and it was right.
+    /// All data of the copy was read back from the other node, and it matched its digests.
     #[n(3)]
     pub is_proved: bool,
 }
@@ -256,7 +257,7 @@ pub struct CopySource {
     #[n(2)]
     pub replaces: u64,
     /// If `on_loss` began the restore: the numbers of all new volumes of that restore, which get their names at the same time. Empty if a
-    /// person began the restore.
+    /// user began the restore.
     #[n(7)]
     #[cbor(default)]
     pub together: Vec<u64>,
@@ -282,13 +283,13 @@ pub struct CopyOrder {
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
     pub fill_from: Option<String>,
-    /// No person has asked for this copy.
+    /// The plan asked for this copy, not a user.
     pub is_planned: bool,
-    /// Read the copy back when it is ready.
+    /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
     /// The volume has no copy yet in any repository.
     pub is_first: bool,
-    /// The most bytes that the volume may take.
+    /// The volume's size limit in bytes.
     pub size: Option<u64>,
     pub how: Backup,
     /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
@@ -306,7 +307,7 @@ pub enum CopyOutcome {
     Copied(#[n(0)] CopyRecord),
     #[n(1)]
     Filled,
-    /// The reason, as text for people.
+    /// The reason, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
     /// Another process works on the volume, for example for an earlier leader. The leader tries again.

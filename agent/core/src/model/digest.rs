@@ -14,7 +14,7 @@ impl Digest {
         Digest(bytes)
     }
 
-    /// `None`: these are not 32 bytes.
+    /// Returns `None` unless there are exactly 32 bytes.
     pub fn read(bytes: &[u8]) -> Option<Digest> {
         bytes.try_into().ok().map(Digest)
     }

@@ -1,4 +1,4 @@
-//! DNS records of public names that the cluster sets itself (the option `dns`). Otherwise, people set them.
+//! DNS records of public names that the cluster sets itself (the option `dns`). Without that option, the user sets the records by hand.
 
 use super::secret::SecretValue;
 use alloc::{string::String, vec::Vec};
@@ -23,7 +23,7 @@ pub enum DnsProvider {
 }
 
 impl DnsProvider {
-    /// For people.
+    /// Returns the name that is shown to users.
     pub fn as_str(self) -> &'static str {
         match self {
             DnsProvider::People => "you",
@@ -37,7 +37,7 @@ impl DnsProvider {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAccess {
     pub provider: DnsProvider,
-    /// See [`ROUTE53`]. `None`: the login is where Amazon's own tools look for it.
+    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools.
     pub login: Option<SecretValue>,
     /// A text by which the cluster recognizes its own records.
     pub mark: String,

@@ -1,4 +1,4 @@
-//! Events for people and scripts. Their names are those of `disco.d.ts` (`EventName`).
+//! Events for users and scripts. Their names are those of `disco.d.ts` (`EventName`).
 
 use super::project::Project;
 use alloc::string::String;

@@ -21,7 +21,7 @@ pub const GRACE_MS: u64 = 300_000;
 /// A health check as a service or an image declares it. A field that is `None` has the image's value, or else the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Health {
-    /// `None`: what the image says.
+    /// `None`: use the check of the image.
     #[n(0)]
     pub check: Option<Check>,
     /// The time from the end of a check to the next one. While the task starts, checks follow each other faster.
@@ -63,7 +63,7 @@ pub struct HttpCheck {
     pub path: String,
 }
 
-/// A check with all its values.
+/// A health check in which every unset value is filled in from the image or the defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthPlan {
     pub check: Check,
@@ -72,7 +72,7 @@ pub struct HealthPlan {
     pub limits: HealthLimits,
 }
 
-/// When a checked task is unhealthy. See [`Health`].
+/// The limits beyond which a task is unhealthy. See [`Health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HealthLimits {
     #[n(0)]
@@ -103,7 +103,7 @@ impl HealthPlan {
 impl Health {
     /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // No `..`: a new field must be added here before this compiles.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let Health { check, every_ms, timeout_ms, failures, grace_ms } = self;
         let check = check.as_ref().map(|check| match check {
             Check::Off => option("health", ["false".to_owned()]),
@@ -123,7 +123,8 @@ impl Health {
     }
 }
 
-/// What another service must have reached before this one starts for the first time or is updated.
+/// A state that a service can wait for with the option `after`. The waiting service is not started or updated before the other service has
+/// reached this state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Milestone {

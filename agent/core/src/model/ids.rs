@@ -44,7 +44,8 @@ hex_id! {
 }
 
 hex_id! {
-    /// An administrator's key: the first 8 bytes of its SHA-256. Certificates from before the list of administrators have a random id.
+    /// An administrator's key: the first 8 bytes of its SHA-256. Certificates that were issued before the cluster kept a list of
+    /// administrators have a random id.
     AdminId
 }
 
@@ -58,8 +59,8 @@ impl fmt::Display for BadId {
 }
 impl core::error::Error for BadId {}
 
-/// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the record of its votes with the old seat. A
-/// number is never reused and never 0.
+/// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the record of its votes when it left the old
+/// seat. A number is never reused and never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MemberId(#[n(0)] pub u64);
@@ -115,7 +116,7 @@ pub struct Now {
     pub wall: u64,
 }
 
-/// A task's number. Numbers ascend over the whole cluster and are never reused. People see a task as `service.number`.
+/// A task's number. Numbers ascend over the whole cluster and are never reused. Users see a task as `service.number`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct TaskNumber(#[n(0)] pub u64);

@@ -1,4 +1,4 @@
-//! Images that people push to the cluster (`disco image push`), so that no registry is needed.
+//! Images that users push to the cluster (`disco image push`), so that no registry is needed.
 
 use super::{digest::Digest, project::Project};
 use alloc::{format, string::String, vec::Vec};
@@ -17,8 +17,8 @@ pub struct PushedImage {
     pub pushed_ms: u64,
 }
 
-/// The name with its tag, and without the parts that Docker adds: `app` and `docker.io/library/app` are `app:latest`. So an image is found
-/// however cluster.js writes its name. The name of a file or folder stays as it is.
+/// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both `app` and `docker.io/library/app` become
+/// `app:latest`, so it does not matter which form cluster.js uses. A name that refers to a local file or folder stays unchanged.
 pub fn full_name(name: &str) -> String {
     if owner(name).is_some() {
         return name.into();
@@ -32,8 +32,9 @@ pub fn full_name(name: &str) -> String {
     }
 }
 
-/// cluster.js may name a file or folder beside it, like `./app.tar`, and `disco apply` pushes the image. In the cluster, the name belongs
-/// to the project: `blog/./app.tar`. Returns the project that owns such a name, or `None` for any other image name.
+/// Returns the project that owns a local image name, or `None` for any other image name. A local name refers to a file or folder beside
+/// cluster.js, like `./app.tar`, from which `disco apply` makes and pushes an image. In the cluster, such a name begins with the project's
+/// name: `blog/./app.tar`.
 pub fn owner(name: &str) -> Option<Project> {
     match name.starts_with("./") {
         true => Some(Project::FIRST),
@@ -53,13 +54,13 @@ pub struct ImageView {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ImageNews {
-    /// How much of the image the node has.
+    /// The percentage of the image that the node has fetched.
     #[n(0)]
     Percent(#[n(0)] u8),
     /// The node has the whole image.
     #[n(1)]
     There,
-    /// The reason why the image cannot be fetched, as text for people.
+    /// The reason why the image cannot be fetched, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
 }

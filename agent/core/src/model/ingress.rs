@@ -1,13 +1,13 @@
 //! What a node must know to serve the public names of the cluster's services (`model/public.rs`).
 //!
-//! Each node that serves them gets an [`IngressTable`] with its orders. Its process `discod ingress` answers requests by this table alone,
-//! so public services also work while the cluster has no leader.
+//! Each node that serves them gets an [`IngressTable`] from the leader. The node's process `discod ingress` needs only this table to answer
+//! requests, so public services also work while the cluster has no leader.
 
 use super::{ids::TaskNumber, public::PublicName, secret::SecretValue};
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// If nodes have this label, only they serve public names.
+/// If any node has this label, only the nodes with the label serve public names.
 pub const INGRESS_LABEL: &str = "ingress";
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]

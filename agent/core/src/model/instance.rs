@@ -26,13 +26,13 @@ pub struct InstanceRecord {
     pub node: Option<NodeId>,
     #[n(7)]
     pub launched_ms: u64,
-    /// The last failure of its launch, start or termination, as text for people.
+    /// The last failure of its launch, start or termination, as text for the user.
     #[n(8)]
     pub problem: String,
     /// When `state` last changed.
     #[n(9)]
     pub since_ms: u64,
-    /// The parameters of its launch, fixed by the decision: every leader that repeats the launch asks for exactly the same.
+    /// The parameters of its launch, fixed when the launch is decided, so that every leader that repeats the launch sends the same request.
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
@@ -69,7 +69,7 @@ impl InstanceState {
     }
 }
 
-/// The state that a person or the leader wants for the machine. If it is `Stopped`, the plan does not start the machine again.
+/// The state that an administrator or the leader wants for the machine. If it is `Stopped`, the plan does not start the machine again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum InstanceDesired {
@@ -95,7 +95,7 @@ impl InstanceDesired {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndReason {
-    /// A person or a script asked for fewer nodes than there are machines.
+    /// A user or a script asked for fewer nodes than there are machines.
     #[n(0)]
     TooMany,
     /// Its node was lost for longer than `replace_after`.
@@ -141,7 +141,8 @@ pub struct ProviderView {
 
 /// The launch parameters that the logic knows. Only the provider's driver uses the others.
 pub mod parameter {
-    /// Addresses of managers that the new node asks to join, separated by commas. The leader sets them when it decides on the launch.
+    /// Addresses of the managers that the new node contacts to join the cluster, separated by commas. The leader sets them when it decides
+    /// on the launch.
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
     pub const SPOT: &str = "spot";

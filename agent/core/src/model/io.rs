@@ -36,12 +36,12 @@ pub struct Clocks {
     pub boot: u64,
 }
 
-/// What a manager knows about the disk with its part of the log.
+/// What a manager knows about the disk that holds its copy of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFacts {
     /// How long the slowest write of the last minute took.
     pub slowest_ms: u64,
-    /// How many bytes are free, if that is too little.
+    /// The number of free bytes. Set only if the disk is almost full.
     pub free: Option<u64>,
 }
 
@@ -141,7 +141,7 @@ pub enum Input {
         step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
     },
-    /// Answer to `Effect::UploadBackup`. The error is text for people.
+    /// Answer to `Effect::UploadBackup`. The error is a message for the user.
     BackupUploaded {
         id: u64,
         outcome: Result<(), String>,
@@ -163,7 +163,7 @@ pub enum Input {
         name: String,
         outcome: Certified,
     },
-    /// Answer to `Effect::SetDns`. The error is text for people.
+    /// Answer to `Effect::SetDns`. The error is a message for the user.
     DnsSet {
         id: u64,
         name: String,
@@ -191,10 +191,10 @@ pub enum Input {
     Seeds(Vec<ManagerAddress>),
     /// The status of this node's certificates: at the start of the process, and after each change.
     CertificateStatus(CertificateStatus),
-    /// The cluster answered a report: this node was removed for good.
+    /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
-    /// The runtime reports what happened to a task's process. At the start of the process, it sends one `Up { ready: true }` or `Ended` for
-    /// each task found on disk, then `TasksFound`.
+    /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
+    /// for each task found on disk, then `TasksFound`.
     Task {
         number: TaskNumber,
         event: TaskEvent,
@@ -208,7 +208,7 @@ pub enum Input {
         id: u64,
         outcome: Result<ScriptReport, String>,
     },
-    /// Answer to `Effect::Notify`. The error is a text for people, without the secret parts of the URL.
+    /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of the URL.
     Notified {
         id: u64,
         outcome: Result<(), String>,
@@ -217,7 +217,7 @@ pub enum Input {
     ReloadScript,
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
-    /// Like `Shutdown`, but another program continues in this process, so tasks always keep running.
+    /// Like `Shutdown`, but this process then executes another version of the program, so tasks always keep running.
     Restart,
     /// The program that ran on trial was confirmed (`model/program.rs`).
     Confirmed,
@@ -287,7 +287,7 @@ pub enum Effect {
         node: NodeId,
         address: String,
     },
-    /// Let a node delete the data of a given-up volume, or a repository with copies; answered by `VolumeDeleted`.
+    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by `VolumeDeleted`.
     DeleteVolume {
         node: NodeId,
         address: String,
@@ -295,7 +295,7 @@ pub enum Effect {
         name: Option<String>,
         number: u64,
     },
-    /// Copy a volume into its repository, or fill it from there; answered by `VolumeCopied`.
+    /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
     /// Delete the repository with this number from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
@@ -349,8 +349,8 @@ pub enum Effect {
         id: u64,
         notice: Notice,
     },
-    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One call that a person waits
-    /// for (an expression, or `configure` of modules without a version) may run at the same time.
+    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. In addition, one call for a
+    /// waiting user may run at the same time: `disco eval`, or the `configure` of `disco plan`.
     Script {
         id: u64,
         call: ScriptCall,
@@ -449,7 +449,8 @@ pub struct Restored {
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// The secrets of voters and learners. They are in a file of mode 0600, never in a log or snapshot, and are never printed.
+/// The cluster's private keys, which only voters and learners have. They are in a file of mode 0600, never in a log or snapshot, and are
+/// never printed.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Keyring {
     /// PKCS#8 DER of the CA's key.

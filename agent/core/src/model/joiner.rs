@@ -1,4 +1,4 @@
-//! What a node tells about itself when it joins the cluster.
+//! The data that a node sends about itself when it joins the cluster.
 
 use super::ids::NodeId;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};

@@ -1,5 +1,5 @@
-//! All limits on data, queues and times that input from outside can increase, in one place. The names contain the units: bytes,
-//! milliseconds, or the things that are counted.
+//! All limits in one place. They bound every size, queue and time that input from outside could increase. The names contain the units:
+//! bytes, milliseconds, or the things that are counted.
 
 /// The length of one Raft tick.
 pub const TICK_MS: u64 = 50;
@@ -7,11 +7,12 @@ pub const TICK_MS: u64 = 50;
 pub const LOST_AFTER_MS: u64 = 5_000;
 /// After a node was silent for this long, the provider is asked whether the node's process hangs.
 pub const HANGS_AFTER_MS: u64 = 10_000;
-/// How long a better node must be ready, and the voters unchanged, before the node replaces a voter.
+/// A better node replaces a voter only after the node has been ready, and the set of voters unchanged, for this long.
 pub const SWAP_AFTER_MS: u64 = 60_000;
 /// A node that joined but has not reported since is removed after this long.
 pub const JOIN_EXPIRES_AFTER_MS: u64 = 600_000;
-/// The memory size that a node reports about itself counts only once the node has reported the same value for this long.
+/// The memory size that a node reports about itself is used to choose managers only once the node has reported the same value for this
+/// long.
 pub const CLAIM_WAITS_MS: u64 = 600_000;
 /// If a daemon gets no answer from a manager for this long after its start, it follows the last orders that it stored.
 pub const ALONE_AFTER_MS: u64 = 30_000;
@@ -50,10 +51,10 @@ pub const MANAGERS_MAX: usize = 7;
 pub const INSTANCES_MAX: usize = 128;
 /// The URL for notices.
 pub const NOTIFY_BYTES_MAX: usize = 1024;
-/// Problems that were posted and have not ended. Further ones are only counted in the notice.
+/// Maximum number of problems that were posted and have not ended. Further problems are only counted in the notice.
 pub const NOTICED_MAX: usize = 32;
 pub const NOTICE_TEXT_BYTES_MAX: usize = 300;
-/// Ended instances that are remembered; the oldest is forgotten first.
+/// Number of ended instances that are remembered; the oldest is forgotten first.
 pub const INSTANCES_ENDED_KEPT: usize = 16;
 /// The parameters of a launch (image, size, network …): their number, and the size of one name or value.
 pub const LAUNCH_PARAMETERS_MAX: usize = 32;
@@ -64,9 +65,9 @@ pub const LAUNCH_WAIT_MS_MAX: u64 = 300_000;
 pub const SPOT_REFUSED_FOR_MS: u64 = 3_600_000;
 pub const REMOVED_NODES_KEPT: usize = 256;
 pub const TOKENS_MAX: usize = 64;
-/// Administrators whose certificate has not expired.
+/// Maximum number of administrators whose certificate has not expired.
 pub const ADMINS_MAX: usize = 64;
-/// Revoked administrators that are remembered, so that their keys are not listed again.
+/// Number of revoked administrators that are remembered, so that their keys are not listed again.
 pub const ADMINS_REVOKED_KEPT: usize = 64;
 pub const EVENTS_KEPT: usize = 256;
 pub const EVENT_TEXT_BYTES_MAX: usize = 256;
@@ -77,29 +78,30 @@ pub const ADDRESS_BYTES_MAX: usize = 128;
 pub const KEY_BYTES_MAX: usize = 256;
 pub const VALUE_BYTES_MAX: usize = 64 * 1024;
 pub const KEYS_MAX: usize = 4096;
-/// All keys and values together.
+/// Maximum size of all keys and values together.
 pub const KV_BYTES_MAX: usize = 1024 * 1024;
 
-/// One secret.
+/// Maximum size of one secret.
 pub const SECRET_BYTES_MAX: usize = 16 * 1024;
 pub const SECRETS_MAX: usize = 256;
-/// All secrets together, encrypted. A node's orders may contain all of them, and must fit into `WIRE_MESSAGE_BYTES_MAX` with its tasks.
+/// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must fit into `WIRE_MESSAGE_BYTES_MAX`
+/// with its tasks.
 pub const SECRETS_BYTES_MAX: usize = 128 * 1024;
 
-/// Clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to be
-/// forgotten.
+/// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
+/// be forgotten.
 pub const CLIENTS_MAX: usize = 2048;
 /// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that was silent for longest.
 pub const CLIENTS_MAX_BEFORE: usize = 256;
 pub const ANSWERS_PER_CLIENT_MAX: usize = 8;
 /// The state remembers an answer for at least this long. A client repeats its request for less than half of this time.
 pub const ANSWERS_KEPT_MS: u64 = 60_000;
-/// The text of a refusal, as it is answered and remembered.
+/// Maximum length of the text of a refusal, as it is answered and remembered.
 pub const REFUSAL_TEXT_BYTES_MAX: usize = 512;
 
-/// Requests that wait until their entry is applied; a further request gets Busy.
+/// Maximum number of requests that wait until their entry is applied; a further request gets Busy.
 pub const REQUESTS_PENDING_MAX: usize = 512;
-/// Reads that wait for their read index; a further read gets Busy.
+/// Maximum number of reads that wait for their read index; a further read gets Busy.
 pub const READS_PENDING_MAX: usize = 512;
 /// A request without an answer after this long gets `Unavailable`: its outcome is unknown, and a retry with the same id is safe.
 pub const REQUEST_TIMEOUT_MS: u64 = 10_000;
@@ -113,15 +115,15 @@ pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
 
 /// Maximum size of one program (`discod`). A program has about 8 MB, or up to ten times as much with debug information.
 pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
-/// Programs that a node sends at once, and the maximum time for each.
+/// Maximum number of downloads of the program that a node serves at once, and the maximum time for each download.
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
 pub const ARTIFACT_FETCH_MS_MAX: u64 = 300_000;
 
-/// Connections of members and administrators that a node serves at once.
+/// Maximum number of connections of members and administrators that a node serves at once.
 pub const CONNECTIONS_MAX: usize = 64;
-/// Connections of callers without a certificate of the cluster, such as joining nodes, that a node serves at once.
+/// Maximum number of connections of callers without a certificate of the cluster, such as joining nodes, that a node serves at once.
 pub const UNKNOWN_CALLERS_MAX: usize = 16;
-/// TLS handshakes at once, and connections that have not sent a complete ClientHello yet.
+/// Maximum numbers of concurrent TLS handshakes, and of connections that have not sent a complete ClientHello yet.
 pub const HANDSHAKES_MAX: usize = 96;
 pub const AWAITING_CLIENT_HELLO_MAX: usize = 128;
 pub const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;
@@ -131,7 +133,7 @@ pub const WIRE_MESSAGE_BYTES_MAX: usize = 512 * 1024;
 
 /// Memory that a script may allocate in addition to what an empty executor needs.
 pub const SCRIPT_MEMORY_BYTES_MAX: u64 = 64 * 1024 * 1024;
-/// All modules of one script together.
+/// Maximum size of all modules of one script together.
 pub const SCRIPT_SOURCE_BYTES_MAX: usize = 256 * 1024;
 pub const SCRIPT_MODULES_MAX: usize = 64;
 /// Maximum size of one message between a script executor and the process that started it.
@@ -142,37 +144,38 @@ pub const SCRIPT_VALUE_DEPTH_MAX: usize = 64;
 pub const SCRIPT_BUSY_MS_MAX: u64 = 10_000;
 /// Total running time of one hook; waiting does not count.
 pub const SCRIPT_TIME_MS_MAX: u64 = 30_000;
-/// Loading the module, and init(), from start to end. Only waiting for the host (a person's answer) does not count.
+/// Maximum time to load the module and run `init()`. Time spent waiting for the host (the process that started the executor), for example
+/// for a user's answer, does not count.
 pub const SCRIPT_INIT_MS_MAX: u64 = 30_000;
-/// `configure()`, from start to end.
+/// Maximum time for `configure()`, from start to end.
 pub const SCRIPT_CONFIGURE_MS_MAX: u64 = 30_000;
-/// `leader()`, the functions that `every` and `on` call, and `disco eval`, from start to end.
+/// Maximum time, from start to end, for `leader()`, for a function that `every` or `on` calls, and for `disco eval`.
 pub const SCRIPT_HOOK_MS_MAX: u64 = 300_000;
-/// The output of `disco eval`.
+/// Maximum size of the output of `disco eval`.
 pub const SCRIPT_PRINTED_BYTES_MAX: usize = 128 * 1024;
 /// An executor without work ends after this long.
 pub const SCRIPT_IDLE_MS: u64 = 5_000;
 pub const SCRIPT_CONSOLE_LINES_PER_SECOND_MAX: usize = 200;
-/// The output of one hook.
+/// Maximum size of the output of one hook.
 pub const SCRIPT_CONSOLE_BYTES_MAX: usize = 1024 * 1024;
 pub const SCRIPT_CONSOLE_LINE_BYTES_MAX: usize = 8 * 1024;
 pub const SCRIPT_TIMERS_MAX: usize = 1024;
-/// Calls to the host, fetches and external commands that wait for their result at once.
+/// Maximum number of a script's pending calls to the host, fetches and external commands.
 pub const SCRIPT_REQUESTS_MAX: usize = 256;
 pub const FETCHES_MAX: usize = 8;
 pub const FETCH_BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const FETCH_TIMEOUT_MS: u64 = 30_000;
-/// Programs that `run` runs at once; others wait for their turn.
+/// Maximum number of programs that a script's function `run` executes at once; others wait for their turn.
 pub const EXTERNAL_COMMANDS_MAX: usize = 16;
 pub const EXTERNAL_COMMAND_OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 pub const EXTERNAL_COMMAND_TIMEOUT_MS: u64 = 60_000;
 /// Maximum size of `disco.toml`.
 pub const CONFIG_BYTES_MAX: u64 = 64 * 1024;
-/// Addresses that a joining node asks.
+/// Maximum number of seeds, which are the addresses that a joining node contacts.
 pub const SEEDS_MAX: usize = 64;
 /// Maximum size of a list of seeds, from a file or a URL.
 pub const SEED_LIST_BYTES_MAX: usize = 64 * 1024;
-/// One log line's text.
+/// Maximum length of the text of one log line.
 pub const LOG_LINE_BYTES_MAX: usize = 4096;
 /// Maximum number of log lines that may be written at once. `LOG_LINES_PER_SECOND` is the sustained rate.
 pub const LOG_LINES_BURST: u64 = 400;
@@ -183,31 +186,33 @@ pub const SCRIPT_LOG_LINES_PER_SECOND: u64 = 20;
 /// A daemon's own log file. Above this size, only the newest eighth is kept.
 pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Projects of a cluster, including the first one. A project whose hooks run for a long time has a script executor of its own.
+/// Maximum number of projects of a cluster, including the first one. A project whose hooks run for a long time has a script executor of its
+/// own.
 pub const PROJECTS_MAX: usize = 16;
 /// Scripts run one at a time. If one takes longer than this, the next project's script starts beside it.
 pub const SCRIPT_TURN_MS: u64 = 250;
 pub const SERVICES_MAX: usize = 128;
-/// Services, including removed ones, whose user numbers the state remembers.
+/// Maximum number of services, including removed ones, whose user numbers the state remembers.
 pub const SERVICE_USERS_KEPT: usize = 4 * SERVICES_MAX;
 pub const TASKS_MAX: usize = 1024;
-/// Tasks on one node.
+/// Maximum number of tasks on one node.
 pub const TASKS_PER_NODE_MAX: usize = 256;
 /// Maximum size of all orders for one node together, approximately.
 pub const ORDERS_BYTES_MAX: usize = 256 * 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
-/// Connections that one node carries for links and public ports at the same time.
+/// Maximum number of connections that one node forwards for links and public ports at the same time.
 pub const LINK_CONNECTIONS_MAX: usize = 500;
 /// Maximum number of links of one service, and maximum number of TCP ports of one task that links can reach.
 pub const LINKS_PER_SERVICE_MAX: usize = 64;
 pub const LISTENING_PORTS_MAX: usize = 32;
-/// Certificates that the cluster keeps, including those of names that are not public any more.
+/// Maximum number of certificates that the cluster keeps, including those of names that are not public any more.
 pub const CERTIFICATES_MAX: usize = 128;
-/// Names whose DNS records the cluster sets, including those that it must still remove.
+/// Maximum number of names whose DNS records the cluster sets, including those that it must still remove.
 pub const DNS_NAMES_MAX: usize = 128;
-/// One certificate with those of its issuers, as PEM.
+/// Maximum size of one certificate chain, as PEM.
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
-/// A certificate that a person has set is a problem when it expires within this time, or within a third of its life if that is shorter.
+/// A certificate that the user supplied is reported as a problem when it expires within this time, or within a third of its life if that is
+/// shorter.
 pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * 24 * 3_600_000;
 /// A certificate with a shorter lifetime is refused. Otherwise, a faulty authority would get orders again and again.
 pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
@@ -217,7 +222,7 @@ pub const CERTIFICATES_PER_NAME_MAX: usize = 2;
 pub const CERTIFICATES_COUNTED_MS: u64 = 7 * 24 * 3_600_000;
 /// How long to wait after the first failed order for a name, the second one, and so on.
 pub const ORDER_WAITS_MS: [u64; 5] = [60_000, 5 * 60_000, 20 * 60_000, 3_600_000, 6 * 3_600_000];
-/// An order that has not ended after this long is given up.
+/// An order that has not ended after this long is abandoned.
 pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
 pub const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
@@ -230,40 +235,41 @@ pub const PUBLIC_HOSTS_MAX: usize = 64;
 pub const PUBLIC_NAMES_MAX: usize = 256;
 pub const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub const PUBLIC_PATH_BYTES_MAX: usize = 256;
-/// Connections of visitors to one node: the maximum number, the maximum from one address, and a threshold. Once the threshold is reached,
-/// each new connection closes the connection that has been idle the longest.
+/// Limits for the connections of visitors to one node: the total number, and the number from one address. Once `VISITORS_IDLE_MAX` is
+/// reached, each new connection closes the connection that has been idle the longest.
 pub const VISITORS_MAX: usize = 2048;
 pub const VISITORS_PER_ADDRESS_MAX: usize = 128;
 pub const VISITORS_IDLE_MAX: usize = 96;
-/// The header lines of a visitor's request.
+/// Maximum size of the header lines of a visitor's request.
 pub const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
-/// Requests that one HTTP/2 connection of a visitor carries at a time. The visitor may leave all answers unread, and each one then keeps up
-/// to three pieces of `ANSWER_PIECE_BYTES` in memory. Together, the connections from one address need at most 48 MiB for them.
+/// Maximum number of concurrent requests on one HTTP/2 connection of a visitor. If the visitor does not read the responses, each response
+/// keeps up to three buffers of `ANSWER_PIECE_BYTES` in memory. For all connections from one address, these buffers take at most 48 MiB.
 pub const REQUESTS_PER_VISITOR_MAX: u32 = 8;
 pub const ANSWER_PIECE_BYTES: usize = 16 * 1024;
-/// Unused connections that a node keeps to each task of a public service.
+/// Number of idle connections that a node keeps to each task of a public service.
 pub const TASK_CONNECTIONS_KEPT: usize = 16;
-/// The newest requests of visitors that a node remembers, for all public services together.
+/// Number of recent requests of visitors that a node remembers, for all public services together.
 pub const REQUESTS_KEPT: usize = 1_000;
 /// How many characters of a request's path the node remembers.
 pub const REQUEST_PATH_CHARS_MAX: usize = 200;
-/// Addresses whose wrong passwords a node counts.
+/// Maximum number of client addresses for which a node counts failed logins.
 pub const WRONG_LOGINS_KEPT: usize = 1024;
 /// Maximum number of mounts of one container (volumes and folders of the node), and how many of them may be volumes.
 pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
-/// Volumes of all projects.
+/// Maximum number of volumes of all projects together.
 pub const VOLUMES_MAX: usize = 256;
 /// The range of a volume's `size`. At the minimum, ext4 needs a third of the volume for itself. The maximum exists because a file on ext4
 /// must be smaller than 16 TiB.
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
-/// Folders with copies of volumes on all nodes together.
+/// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
 pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
-/// Nodes that keep copies of the same volume. If a new copy goes to an additional node, the oldest copies are deleted.
+/// Maximum number of repositories with copies of the same volume. If a copy goes into an additional repository, one of the older
+/// repositories is deleted.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
-/// Copies go into the same repository for this long, and then into a new one. This is how the space of old copies becomes free. `keep` in
-/// cluster.js sets another time, within the next two limits.
+/// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
+/// repository is deleted. `keep` in cluster.js sets another time, within the next two limits.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
@@ -280,67 +286,69 @@ pub const COPY_EVERY_MS_MIN: u64 = 900_000;
 /// The default and the minimum of `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub const COPY_RATE_MIN: u64 = 64 << 10;
-/// The rule of a node's time zone.
+/// Maximum length of the rule of a node's time zone.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Data of a copy that waits on the disk until the other node has it.
+/// Maximum size of a copy's data that waits on the local disk for its upload.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
 /// How long the leader waits for the end of one copy.
 pub const COPY_MS_MAX: u64 = 24 * 3_600_000;
-/// How long the data of a given-up volume stays, so that a person can bring it back.
+/// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
 /// How long the data of a new volume may take to arrive.
 pub const IMPORT_MS_MAX: u64 = 24 * 3_600_000;
-/// One service's declaration, encoded.
+/// Maximum size of one service's declaration, encoded.
 pub const SERVICE_SPEC_BYTES_MAX: usize = 16 * 1024;
-/// Everything a script declares, encoded.
+/// Maximum size of everything that a script declares, encoded.
 pub const DECLARATION_BYTES_MAX: usize = 256 * 1024;
-/// The error text of a failed script run that is kept.
+/// Maximum length of the stored error text of a failed script run.
 pub const SCRIPT_ERROR_BYTES_MAX: usize = 4096;
 pub const MODULE_SETS_KEPT: usize = 5;
 pub const REGISTRATIONS_MAX: usize = 64;
 /// The shortest interval of `every`.
 pub const EVERY_MS_MIN: u64 = 100;
-/// Script calls that wait for their turn. If there are more, the oldest events are dropped and counted.
+/// Maximum number of script calls that wait for their turn. If there are more, the oldest events are dropped and counted.
 pub const SCRIPT_CALLS_MAX: usize = 64;
-/// A task's log. Above this size, the oldest half is removed from the disk by punching a hole into the file.
+/// Maximum size of a task's log. Above this size, the oldest half is removed from the disk by punching a hole into the file.
 pub const TASK_LOG_BYTES_MAX: u64 = 4 * 1024 * 1024;
-/// Logs of forgotten tasks that a node keeps.
+/// How many logs of deleted tasks a node keeps.
 pub const TASK_LOGS_KEPT: usize = 16;
 /// A longer line in a task's log is shown as several lines.
 pub const TASK_LOG_LINE_BYTES_MAX: usize = 16 * 1024;
-/// Programs that run beside tasks of one node at once (`disco exec`).
+/// Maximum number of programs that `disco exec` runs on one node at once.
 pub const EXECS_MAX: usize = 16;
-/// Connections of `disco forward` that lead through one node or end there. Each needs a connection to the node's port.
+/// Maximum number of connections of `disco forward` that lead through one node or end there. Each needs a connection to the node's port.
 pub const TUNNELS_MAX: usize = 24;
-/// Streams of task logs that one node serves at once.
+/// Maximum number of streams of task logs that one node serves at once.
 pub const LOG_STREAMS_MAX: usize = 16;
 
-/// Layers of one image. With more, the options of its overlay mount would not fit into the page that mount(2) takes.
+/// Maximum number of layers of one image. With more layers, the options of its overlay mount would not fit into the page that mount(2)
+/// takes.
 pub const IMAGE_LAYERS_MAX: usize = 127;
-/// An image's index, manifest or configuration, as JSON.
+/// Maximum size of an image's index, manifest or configuration, as JSON.
 pub const IMAGE_MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
-/// What an image says about its containers, encoded. Each task's record contains it.
+/// Maximum size of an image's encoded container configuration. Each task's record contains it.
 pub const IMAGE_CONFIG_BYTES_MAX: usize = 32 * 1024;
-/// One layer, compressed or unpacked.
+/// Maximum size of one layer, compressed or unpacked.
 pub const LAYER_BYTES_MAX: u64 = 64 * 1024 * 1024 * 1024;
-/// Files, folders and links in one layer.
+/// Maximum number of files, folders and links in one layer.
 pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 /// How deep folders in a layer may be nested.
 pub const LAYER_DEPTH_MAX: usize = 256;
-/// Names and attributes of one file in an archive.
+/// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
-/// Images and imported data leave a part of the disk free: one part in `DISK_PART_LEFT`, within the two bounds below. A node whose disk is
-/// full cannot write its part of the replicated log.
+/// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free, within the two bounds below. The reason is that a node with a
+/// full disk cannot write its copy of the replicated log.
 pub const DISK_PART_LEFT: u64 = 20;
 pub const DISK_BYTES_LEFT_MIN: u64 = 64 * 1024 * 1024;
 pub const DISK_BYTES_LEFT_MAX: u64 = 2 * 1024 * 1024 * 1024;
-/// Unpacked layers on one node.
+/// Maximum number of unpacked layers on one node.
 pub const NODE_LAYERS_MAX: usize = 8192;
-/// Images that a node fetches or unpacks at the same time.
+/// Maximum number of images that a node fetches or unpacks at the same time.
 pub const IMAGES_FETCHED_MAX: usize = 2;
-/// Layers of one image that are fetched at the same time.
+/// Maximum number of layers of one image that are fetched at the same time.
 pub const LAYERS_FETCHED_MAX: usize = 3;
-/// Images that people have pushed to the cluster, and the length of one name: a registry's host, a name, and a tag.
+/// Maximum number of images that users have pushed to the cluster, and maximum length of an image's name, including the registry's host and
+/// the tag.
 pub const IMAGES_PUSHED_MAX: usize = 256;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.
@@ -349,7 +357,7 @@ pub const IMAGE_UNUSED_MS_MAX: u64 = 24 * 3_600_000;
 pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
 /// How many nodes are asked for an image before its registry is asked.
 pub const IMAGE_SOURCES_MAX: usize = 8;
-/// Files of images that a node sends to other nodes at the same time.
+/// Maximum number of image files that a node sends to other nodes at the same time.
 pub const IMAGE_FILES_SENT_MAX: usize = 6;
-/// Files in an archive with an image.
+/// Maximum number of files in an archive with an image.
 pub const IMAGE_ARCHIVE_FILES_MAX: usize = 10_000;

@@ -1,14 +1,14 @@
 //! Links: connections from a task to the services that it names in `links`, on any node.
 //!
-//! Each node gets a [`LinkTable`] with its orders. Its process `discod links` carries the connections by this table. It asks no manager for
-//! a connection, so links also work while the cluster has no leader.
+//! Each node gets a [`LinkTable`] from the leader. The node's process `discod links` forwards the connections according to this table. It
+//! never has to ask a manager, so links also work while the cluster has no leader.
 
 use super::ids::{NodeId, TaskNumber};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
 
-/// What a node must know to carry the connections of its tasks, and the connections to its tasks.
+/// What a node must know to forward the connections of its tasks, and the connections to its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkTable {
     /// The links of this node's tasks.
@@ -23,7 +23,7 @@ pub struct LinkTable {
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
-    /// The public services whose visitors this node lets in. The process `discod ingress` asks for connections to them.
+    /// The public services for which this node accepts visitors. The process `discod ingress` asks for connections to them.
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
@@ -73,7 +73,7 @@ pub struct Link {
     /// The host name by which the task calls the other service.
     #[n(2)]
     pub name: String,
-    /// The place of the link among the links of its task, in the order of their names. See [`link_address`].
+    /// The position of the link among the links of its task, in the order of their names. See [`link_address`].
     #[n(3)]
     pub index: u8,
     /// The full name of the other service.
@@ -146,8 +146,8 @@ pub const fn link_address(index: u8) -> Ipv4Addr {
 }
 
 /// The loopback address of a link if the task uses the node's network. In that network, the links of different tasks need different
-/// addresses. Several nodes may share one machine, but tasks have different numbers in the whole cluster. Two tasks on one machine get the
-/// same address only if their numbers are equal in the lowest 13 bits.
+/// addresses. So the address is derived from the task's number. That number is unique in the whole cluster, so this works even if several
+/// nodes share one machine. Two tasks on one machine get the same address only if their numbers are equal in the lowest 13 bits.
 pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     let bits = ((task.0 & 0x1fff) as u32) << 7 | index as u32;
     let [_, second, third, fourth] = bits.to_be_bytes();
@@ -161,7 +161,7 @@ pub fn is_link_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= super::limits::NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"
 }
 
-/// The name of a link's variable: `DB_PORT` for `db` and `PORT`.
+/// Returns the name of a link's environment variable. For example, the link `db` and the suffix `PORT` give `DB_PORT`.
 pub fn link_variable(link: &str, suffix: &str) -> String {
     let upper = link.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
     upper.chain(['_']).chain(suffix.chars()).collect()

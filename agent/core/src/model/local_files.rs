@@ -1,8 +1,8 @@
-//! Files and folders beside cluster.js that containers get: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//! Files and folders beside cluster.js that are mounted into containers, like `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of what it has
-//! packed is one of the project's modules (`LIST`). So a plan, a new leader and a return to earlier modules use exactly the files that
-//! belong to the modules.
+//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of the packed
+//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. That is how `disco plan`, a new
+//! leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
     container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, image_name},
@@ -19,7 +19,8 @@ use alloc::{
     vec::Vec,
 };
 
-/// The name of the module that holds the list. It cannot collide with a user's module, because those never have hidden names.
+/// The name of the module that holds the list. It cannot collide with a user's module, because the names of those modules never begin with
+/// a dot.
 pub const LIST: &str = ".files";
 
 /// Whether the image with this name has files from beside cluster.js.
@@ -31,7 +32,7 @@ pub fn is_image_name(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedFiles {
     pub path: String,
-    /// A container may write to it: a folder becomes a volume.
+    /// True if a container may write to the path. Such a folder becomes a volume.
     pub is_written: bool,
     /// The folder's volume exists already, so its content is not needed.
     pub has_volume: bool,

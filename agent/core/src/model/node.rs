@@ -41,7 +41,7 @@ pub struct NodeRecord {
     pub instance: Option<String>,
     #[n(10)]
     pub joined_ms: u64,
-    /// Why the node is lost, as text for people.
+    /// Why the node is lost, as text for the user.
     #[n(11)]
     pub reason: String,
     /// The newest kind of command that the node's build understands.
@@ -57,21 +57,22 @@ pub struct NodeRecord {
     /// give it up and get a new one.
     #[n(15)]
     pub seated: bool,
-    /// A person removed the node: it leaves the Raft group first, then the cluster.
+    /// An administrator removed the node: it leaves the Raft group first, then the cluster.
     #[n(16)]
     pub leaving: bool,
-    /// A person drained the node: whenever it is present, its state is `Draining`.
+    /// An administrator drained the node. Whenever the node is alive, its state is `Draining`.
     #[n(17)]
     #[cbor(default)]
     pub drained: bool,
-    /// The role that a person chose for the node; `None`: the cluster decides.
+    /// The role that an administrator chose for the node; `None`: the cluster decides.
     #[n(18)]
     pub preference: Option<Role>,
     /// Reported only while one CA replaces another.
     #[n(19)]
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
-    /// The labels that the node's token allows (`KIND_OF_DESCRIPTIONS`), as in `TokenLabels`. `None`: any.
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded since the command kind
+    /// `KIND_OF_DESCRIPTIONS`.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
 }
@@ -104,8 +105,8 @@ impl NodeState {
 /// Once the log may contain this kind of command, a node's name and labels in the state follow the node's configuration.
 pub const KIND_OF_DESCRIPTIONS: u32 = 7;
 
-/// The state shown to people for a node that is ready, but that the leader cannot connect to. It is not a `NodeState`, because each leader
-/// finds this out for itself.
+/// The state shown to users for a node that is ready, but that the leader cannot connect to. It is not a `NodeState` and is not replicated,
+/// because each leader tests its own connections.
 pub const UNREACHABLE: &str = "unreachable";
 
 /// The role that a node may have. A node with a `Worker` token never becomes a voter by itself.

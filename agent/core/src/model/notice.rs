@@ -8,7 +8,7 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 pub struct Problem {
     /// The subject, like `node n2 lost`. It stays the same as long as the problem lasts, while numbers and reasons in `text` may change.
     pub about: String,
-    /// One sentence for people.
+    /// One sentence for the user.
     pub text: String,
 }
 
@@ -42,7 +42,7 @@ pub fn is_web_address(url: &str) -> bool {
         && rest.is_some_and(|rest| !rest.starts_with(['/', '?', '#']) && !rest.is_empty())
 }
 
-/// The address without the parts that may be secret, for people: `https://hooks.example.com/…`.
+/// The address without the parts that may be secret, for display: `https://hooks.example.com/…`.
 pub fn shown(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return "…".into() };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

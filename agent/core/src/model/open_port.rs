@@ -23,7 +23,7 @@ impl fmt::Display for OpenPort {
     }
 }
 
-/// The ports that these services want open: HTTP and HTTPS for public names, and the public ports in the option `ports`.
+/// Returns the ports that must be open for these services: HTTP and HTTPS for public names, and the public ports in the option `ports`.
 pub fn open_ports<'a>(services: impl IntoIterator<Item = &'a ServiceSpec>) -> BTreeSet<OpenPort> {
     let of_service = |spec: &'a ServiceSpec| {
         let of_names = spec.public.iter().flat_map(|_| [80, 443]).map(OpenPort::tcp);

@@ -12,7 +12,7 @@ pub struct Programs {
     /// The program that the machine's service manager starts.
     #[n(0)]
     pub installed: String,
-    /// The program that runs instead of the installed one.
+    /// A confirmed program from an upgrade, which runs instead of the installed one.
     #[n(1)]
     pub chosen: Option<String>,
     /// The program that ran before the last upgrade.
@@ -59,8 +59,8 @@ pub struct Start {
 }
 
 impl Programs {
-    /// Records which program is installed now. If a person has replaced the installed program since the last start, the replacement will
-    /// run. The program that ran until then stays on disk.
+    /// Records which program is installed now. If an administrator has replaced the installed program since the last start, the replacement
+    /// will run. The program that ran until then stays on disk.
     pub fn installed_is(&mut self, digest: &str) {
         if self.installed != digest {
             let before = Some(self.proven()).filter(|proven| !proven.is_empty() && *proven != digest).map(ToString::to_string);
@@ -73,7 +73,8 @@ impl Programs {
         self.chosen.as_ref().unwrap_or(&self.installed)
     }
 
-    /// The program to start now. The change must be durable before the start, because each trial is started only once.
+    /// Returns the program to start now, and records that a trial has begun. The caller must store `self` durably before it starts the
+    /// program, because each trial is started only once.
     pub fn next_start(&mut self) -> Start {
         match &mut self.trial {
             Some(trial) if !trial.begun => {
@@ -94,8 +95,8 @@ impl Programs {
         self.trial = Some(Trial { program: program.to_string(), within_s, begun: false, before_knows, returns });
     }
 
-    /// The program on trial works, so every later start runs it. If it was a return to an earlier program, no program to return to is
-    /// stored: otherwise a second return would start the newer program again.
+    /// Confirms that the program on trial works, so that every later start runs it. If the trial was a rollback, `before` is cleared.
+    /// Otherwise a second rollback would start the newer program again.
     pub fn confirm(&mut self) {
         if let Some(trial) = self.trial.take() {
             self.before = Some(self.proven().to_string()).filter(|_| !trial.returns);
@@ -103,7 +104,7 @@ impl Programs {
         }
     }
 
-    /// The trial ended without success.
+    /// Records that the trial has failed.
     pub fn give_up(&mut self, why: &str) {
         if let Some(trial) = self.trial.take() {
             self.returned = Some(Returned { program: trial.program, why: why.to_string() });

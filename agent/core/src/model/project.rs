@@ -1,7 +1,7 @@
 //! Projects: folders that share one cluster. Each owns what its cluster.js declares: services, keys, modules, hooks.
 //!
-//! The first project has no name. Its services are named as they were before a cluster could have several projects: `web`. The full name of
-//! any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
+//! The first project has no name. Its services have plain names like `web`, as in earlier releases that had only one project. The full name
+//! of any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
 
 use super::{container::MountSource, service};
 use alloc::{borrow::Cow, format, string::String};
@@ -93,7 +93,7 @@ impl Project {
     }
 }
 
-/// As people write it: `/` for the first project.
+/// As users write it: `/` for the first project.
 impl fmt::Display for Project {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_first() { "/" } else { &self.0 })

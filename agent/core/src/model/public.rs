@@ -43,24 +43,25 @@ impl Public {
     }
 }
 
-/// Whether this is a host name like `*.example.org`, which stands for all names with one more part.
+/// Whether this is a host name like `*.example.org`, in which `*` matches any one label.
 pub fn is_wildcard(host: &str) -> bool {
     host.starts_with("*.")
 }
 
-/// A host name, and the part of its paths that belongs to the service.
+/// A host name, and the path prefix under which requests go to the service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PublicName {
-    /// In lower case. Empty (`public: true`): the addresses of the nodes, for requests that name no host.
+    /// In lower case. It is empty for `public: true`. The service then gets the requests that use a node's IP address instead of a host
+    /// name.
     #[n(0)]
     pub host: String,
-    /// `/` for all paths. `/api` stands for itself and everything below it.
+    /// `/` for all paths. `/api` matches `/api` and everything below it.
     #[n(1)]
     pub path: String,
 }
 
 impl PublicName {
-    /// The addresses of the nodes.
+    /// Returns the name for `public: true`, which matches requests to the IP addresses of the nodes.
     pub fn of_nodes() -> PublicName {
         PublicName { host: String::new(), path: "/".into() }
     }
@@ -96,7 +97,7 @@ impl PublicName {
             return Err("a host name has letters, digits and `-`, in parts with `.` between them".into());
         }
         let path = path.trim_end_matches('/');
-        // Requests with these parts never reach the service by this path: browsers resolve them.
+        // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match a path with such segments.
         let is_part = |part: &str| !part.is_empty() && part != "." && part != "..";
         let is_plain = |c: char| c.is_ascii_graphic() && !"?#%\\\"<>".contains(c);
         if path.len() > PUBLIC_PATH_BYTES_MAX || !path.split('/').skip(1).all(is_part) || !path.chars().all(is_plain) {
@@ -105,7 +106,7 @@ impl PublicName {
         Ok(PublicName { host, path: if path.is_empty() { "/".to_owned() } else { path.to_owned() } })
     }
 
-    /// Whether requests for this path belong to the name: `/api` and `/api/x` do for `example.org/api`, but `/apis` does not.
+    /// Whether this name covers requests for `path`. For example, `example.org/api` covers `/api` and `/api/x`, but not `/apis`.
     pub fn covers(&self, path: &str) -> bool {
         self.rest(path).is_some()
     }

@@ -40,7 +40,7 @@ pub enum Principal {
     Joiner,
     /// A certificate that may apply this project and do nothing else.
     Deploy(Project),
-    /// A project's script on the leader of this term: the term fences the script's writes.
+    /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
         term: u64,
         project: Project,
@@ -99,7 +99,7 @@ pub enum Request {
         content: SecretValue,
         nodes: u32,
     },
-    /// The secrets that a task of this node names. Only the daemon itself may ask: no request from outside becomes this one.
+    /// The secrets that a task of this node names. Only the daemon itself may ask; no network request is translated into this variant.
     TaskSecrets(TaskNumber),
     /// The login that a project uses for a registry (`Image::registry`), from this manager's copy of the state. Only the daemon itself may
     /// ask.
@@ -133,7 +133,8 @@ pub enum Op {
     NodeDrain { node: String, drain: bool },
     /// Node id or name: promotes the node to a manager, or demotes it.
     NodePrefer { node: String, role: Role },
-    /// Replace the CA in force with a new one. These are its keys, made for this request. The leader gives them to all managers first.
+    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader gives them to
+    /// all managers first.
     CaRotate(Box<NextKeys>),
     /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides up to which kind.
     UpgradeFinish,
@@ -169,7 +170,7 @@ pub enum Query {
     },
     /// This node's own Raft status; never forwarded, always stale.
     Member,
-    /// These two read keys of any project. The requests for keys above read only those of the first project.
+    /// `ProjectKey` and `ProjectKeys` read the keys of any project. `KvGet` and `KvList` read only the keys of the first project.
     ProjectKey {
         project: Project,
         key: String,
@@ -220,8 +221,8 @@ pub enum Answer {
         calls_back: bool,
         log: LogFacts,
     },
-    /// A member that knows no leader answers a node's report with this: the newest known address of each member. Any member also gives this
-    /// answer, without addresses, to a report from a leader.
+    /// The answer of a member that knows no leader to a node's report. It contains the newest known address of each member. A report that
+    /// comes from a leader always gets this answer, but without addresses.
     Leaderless {
         members: Vec<Peer>,
         log: LogFacts,
@@ -272,7 +273,7 @@ pub struct ImageSources {
     pub nodes: Vec<(NodeId, String)>,
     /// Whether `nodes` has all nodes with the image. If not, it has only managers, which can name further nodes.
     pub is_complete: bool,
-    /// A person has pushed the image, so no registry has it. Only managers know this.
+    /// A user has pushed the image, so no registry has it. Only managers know this.
     pub is_pushed: bool,
 }
 
@@ -317,7 +318,8 @@ pub struct Admission {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub public_key: Vec<u8>,
-    /// The time stamp of the entry: two certificates made from it are identical, byte for byte.
+    /// The time stamp of the log entry that admitted the node. The certificate's times come from this stamp, so a repeated request gets an
+    /// identical certificate.
     pub stamp_ms: u64,
     pub ca: Vec<u8>,
     pub managers: Vec<Peer>,
@@ -346,7 +348,7 @@ pub enum View {
 pub struct SecretView {
     pub name: String,
     pub changed_ms: u64,
-    /// The services that name it, as their own project calls them.
+    /// The services that use the secret, by their short names within the project.
     pub used_by: Vec<String>,
 }
 
@@ -363,7 +365,7 @@ pub struct StatusView {
     pub events: Vec<Event>,
     pub term: u64,
     pub problems: Vec<String>,
-    /// Information for people that is not a problem.
+    /// Information for users that is not a problem.
     pub notes: Vec<String>,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
@@ -405,7 +407,7 @@ pub struct RotationView {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectView {
     pub project: Project,
-    /// Version of the modules in force, and of those whose `configure` was last applied; 0: none.
+    /// The version of the active modules. `applied` is the version whose `configure` was last applied. In both fields, 0 means none.
     pub version: u64,
     pub applied: u64,
     /// Why the script's newest run failed; empty if it did not.
@@ -431,7 +433,7 @@ pub struct PlannedChange {
     pub sign: char,
     /// e.g. `service web`.
     pub subject: String,
-    /// What changes, for a person: `replicas 2 -> 3`.
+    /// What changes, for the user: `replicas 2 -> 3`.
     pub detail: String,
 }
 
@@ -440,7 +442,7 @@ pub struct PlannedChange {
 pub struct UserChange {
     /// e.g. `service web`.
     pub subject: String,
-    /// What changes, and after which step, as text for people.
+    /// What changes, and after which step, as text for the user.
     pub detail: String,
     /// Files that the service's declaration names. Its new user may be unable to use them.
     pub paths: Vec<String>,

@@ -1,4 +1,5 @@
-//! What a node tells the leader about itself and its tasks, where it sends this report, and what the answers say about the log.
+//! The report that a node sends to the leader about itself and its tasks. Also defines the addresses to which the report goes, and the
+//! facts about the Raft log that the answers contain.
 
 use super::{
     authority::CertificateStatus,
@@ -37,7 +38,7 @@ pub struct Report {
     pub unreached: Vec<String>,
     /// The highest log index that the node has applied or has got orders for; 0: an older build does not send it.
     pub applied: u64,
-    /// The node leads, and only asks whether the cluster has continued without it.
+    /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
     pub leads: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
@@ -46,7 +47,7 @@ pub struct Report {
 /// A report is refused with this code if a second process may be running with the same node id.
 pub const DOUBLED: &str = "doubled";
 
-/// A log entry. Positions compare as in a Raft election: first by term, then by index.
+/// The position of a log entry. Positions compare as in a Raft election: first by term, then by index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LogPosition {
     #[n(0)]
@@ -58,7 +59,7 @@ pub struct LogPosition {
 /// What a member says about its log when it answers a report. An older build sends nothing, which gives the default.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogFacts {
-    /// Each recovery raises it.
+    /// The number of recoveries from the loss of most managers.
     #[n(0)]
     pub epoch: u32,
     #[n(1)]
@@ -71,8 +72,8 @@ pub struct LogFacts {
     pub leads: bool,
 }
 
-/// The address of a manager, and the id of that node if it is known. Many nodes have a certificate of the cluster, so the node that
-/// answers at the address is trusted only if it has this id.
+/// The address of a manager, and the id of that node if it is known. Every node has a certificate of the cluster, so a certificate does not
+/// prove that a node is the wanted manager. The node that answers at the address is trusted only if it has this id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerAddress {
     pub node: Option<NodeId>,

@@ -28,7 +28,7 @@ pub struct ScriptRecord {
     /// Newest last, at most `limits::MODULE_SETS_KEPT`.
     #[n(0)]
     pub sets: VecDeque<ModuleSet>,
-    /// The version in force; 0: none.
+    /// The version of the active modules; 0: none.
     #[n(1)]
     pub version: u64,
     /// The version whose `configure` was last applied, and the digest of what it declared.
@@ -82,7 +82,7 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// The kind that a command has if it contains this declaration.
+    /// Returns the command kind that is needed for a log command with this declaration.
     pub fn kind(&self) -> u32 {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
@@ -108,7 +108,8 @@ impl Declaration {
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// The same declaration with full names, as the state of `project` contains them. Services get the leases that their volumes need.
+    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service whose
+    /// volumes have `on_loss`.
     pub fn with_full_names(self, project: &Project) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
@@ -160,9 +161,9 @@ pub struct ScriptCall {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownImages {
     pub by_name: BTreeMap<String, Digest>,
-    /// The same modules are in force already, so the names stand for the same images as before.
+    /// True if these modules were applied before. The image names must then resolve to the same images as before.
     pub stay: bool,
-    /// The images that people have pushed, by their full names. No registry is asked for them.
+    /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
 }
 

@@ -1,4 +1,4 @@
-//! Secrets: values that people set with `disco secret set`. Only tasks that name a secret get it.
+//! Secrets: values that users set with `disco secret set`. Only tasks that name a secret get it.
 //!
 //! Each secret belongs to one project. The log and the replicated state contain secrets in encrypted form only (`logic/seal.rs`).
 //! The leader decrypts those that a node's tasks need, and sends them together with the node's orders.
@@ -11,7 +11,8 @@ use minicbor::{Decode, Encode};
 /// A secret with this prefix in its name is the login for a registry of images: `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
 /// The name of the secret that encrypts the cluster's own backups; it belongs to the first project. A backup contains the secrets of all
-/// projects, so no script may use this key. The space in the name ensures that.
+/// projects, so no script may use this key. The name contains a space, which `is_secret_name` does not allow, so a script cannot refer to
+/// it.
 pub const BACKUP_KEY: &str = "disco backup";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -39,7 +40,7 @@ impl SecretName {
     }
 }
 
-/// Whether a secret may have this name. People type such a name into a shell without quotes.
+/// Whether a secret may have this name. Only characters that need no quotes in a shell are allowed.
 pub fn is_secret_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with('-') && name.chars().all(plain)
@@ -79,13 +80,13 @@ impl fmt::Debug for SecretValue {
 /// The secrets that the tasks of one node need.
 pub type NodeSecrets = BTreeMap<SecretName, SecretValue>;
 
-/// The secrets that one task names, without the project.
+/// The secrets that one task uses, by their names within its project.
 pub type TaskSecrets = BTreeMap<String, SecretValue>;
 
 /// Selects the secrets that a service's tasks need. `service`: its full name.
 ///
 /// # Errors
-/// Why its tasks cannot start, as text for people.
+/// Why its tasks cannot start, as text for the user.
 pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, String> {
     let project = Project::of(service);
     let mut secrets = TaskSecrets::new();

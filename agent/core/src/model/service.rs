@@ -21,12 +21,12 @@ use alloc::{
 use core::{fmt, ops::RangeInclusive};
 use minicbor::{Decode, Encode};
 
-/// The numbers of the users that services get. Users for people and packages have lower numbers (login.defs(5), Debian policy 9.2.2).
-/// Numbers from 100,000 on are for users' containers (subuid(5)).
+/// The Unix user ids that services get. Login accounts and system packages have lower ids (login.defs(5), Debian policy 9.2.2). Ids from
+/// 100,000 on are reserved for the containers of login accounts (subuid(5)).
 pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
-/// The user of the process that serves public services (`model/ingress.rs`).
+/// The Unix user id of the process that serves public services (`model/ingress.rs`).
 pub const USER_INGRESS: u32 = 99_999;
-/// The user of all services that have no number yet, because an upgrade is not finished.
+/// The Unix user id that services share until an upgrade is finished. After the upgrade, each service has its own id.
 pub const USER_SHARED: u32 = 70_000;
 
 /// Whether a service may have this name: names are used in paths, links and DNS labels.
@@ -35,8 +35,8 @@ pub fn is_name(name: &str) -> bool {
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && name.chars().all(plain)
 }
 
-/// Whether a new service or volume may have this name. `disco` would take a name that begins with a dash for a flag. Releases before this
-/// rule may have stored such names, so [`is_name`] allows them.
+/// Whether a new service or volume may have this name. A leading dash is refused, because `disco` would parse the name as a flag. Earlier
+/// releases did not have this rule and may have stored such names, so [`is_name`] allows them.
 pub fn is_new_name(name: &str) -> bool {
     is_name(name) && !name.starts_with('-')
 }
@@ -44,17 +44,17 @@ pub fn is_new_name(name: &str) -> bool {
 /// Only the services that `disco run` makes have this character in their names.
 const SINGLE: char = '~';
 
-/// The name of the service that `disco run` makes from `service`. `index`: the log entry that makes it.
+/// The name of the service that `disco run` derives from `service`. `index` is the index of the log entry that creates it.
 pub fn single_name(service: &str, index: u64) -> String {
     format!("{service}{SINGLE}{index}")
 }
 
-/// The service from which `disco run` made the service with this name. `None`: cluster.js declared the service.
+/// The reverse of `single_name`: returns the name of the original service. `None`: cluster.js declared the service `name`.
 pub fn single_of(name: &str) -> Option<&str> {
     name.split_once(SINGLE).map(|(service, _)| service)
 }
 
-/// A service's declaration, parsed and checked when it arrives. The names of the fields contain the units.
+/// A service's declaration, parsed and checked when it arrives. A field's name ends with its unit, like `_ms`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceSpec {
     /// Program and arguments, no shell.
@@ -98,28 +98,28 @@ pub struct ServiceSpec {
     /// The image and the options of a container. `None`: the program is on the node, and `command` names it.
     #[n(15)]
     pub container: Option<Box<ContainerSpec>>,
-    /// Variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
+    /// Environment variables whose values are secrets of the service's project. Maps the variable's name to the secret's name.
     #[n(16)]
     pub env_secrets: Option<BTreeMap<String, String>>,
     /// How its tasks are checked. `None`: use the image's check. If the image has none, `grace_ms` decides.
     #[n(17)]
     pub health: Option<Health>,
-    /// The services that must have reached a milestone before this one starts for the first time or is updated. Restarts do not wait.
+    /// The milestones that other services must reach before this service starts for the first time or is updated. Restarts do not wait.
     #[n(18)]
     pub after: Option<BTreeMap<String, Milestone>>,
-    /// The program runs at these times, and ends each time.
+    /// If set, the program does not run permanently. It is started at the scheduled times and runs until it exits.
     #[n(19)]
     pub schedule: Option<Box<Schedule>>,
     /// The services that a task can call. Maps the host name that the task uses to the service's name.
     #[n(20)]
     pub links: Option<BTreeMap<String, String>>,
-    /// The service has no tasks. Links to it lead to this address outside the cluster, like `10.0.0.9:5432`.
+    /// If set, the service has no tasks, and links to the service lead to this address outside the cluster, like `10.0.0.9:5432`.
     #[n(21)]
     pub external: Option<String>,
-    /// Arguments whose values are secrets. Maps a position in `command`, which holds an empty string there, to the secret's name.
+    /// Arguments whose values are secrets. Maps an index in `command` to the secret's name. `command` has an empty string at that index.
     #[n(22)]
     pub command_secrets: Option<BTreeMap<u32, String>>,
-    /// The names at which the internet reaches the service.
+    /// The domain names under which visitors reach the service.
     #[n(23)]
     pub public: Option<Box<Public>>,
 }
@@ -162,7 +162,7 @@ pub struct Restart {
     /// the wait is this value again.
     #[n(1)]
     pub backoff_ms: u64,
-    /// Consecutive restarts before the task is given up; `None`: no limit.
+    /// The maximum number of consecutive restarts, after which the task is not restarted again. `None`: no limit.
     #[n(2)]
     pub max: Option<u32>,
 }
@@ -181,7 +181,7 @@ pub enum RestartPolicy {
 impl RestartPolicy {
     pub const ALL: [RestartPolicy; 3] = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never];
 
-    /// The word for it in cluster.js.
+    /// The policy's name in cluster.js.
     pub fn as_str(self) -> &'static str {
         match self {
             RestartPolicy::Always => "always",
@@ -249,7 +249,7 @@ impl ServiceSpec {
         names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
     }
 
-    /// The kind of a command that contains this spec. It is the kind that introduced the newest field in use.
+    /// The kind of a log command that contains this spec: the kind that introduced the newest of the fields that are set.
     pub fn kind(&self) -> u32 {
         let is_new = self.container.is_some()
             || self.env_secrets.is_some()
@@ -271,8 +271,8 @@ impl ServiceSpec {
         self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).map(String::as_str)
     }
 
-    /// The data that binds the service to the node that has it: its volumes, and the folders of the node that it writes to. A service with
-    /// several copies uses the same folder on several nodes on purpose, so such a folder does not bind it.
+    /// Returns the service's volumes and the node's folders that it writes to. This data binds the service to the node that stores it.
+    /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
     pub fn data(&self) -> impl Iterator<Item = &str> {
         let single = matches!(self.replicas, Replicas::Count(0 | 1));
         let mounts = self.container.iter().flat_map(|container| &container.mounts);
@@ -287,29 +287,29 @@ impl ServiceSpec {
         !self.has_public_port() && self.may_start_first()
     }
 
-    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports needs a second node for this.
-    /// That works because every node forwards these ports to the copy, wherever it runs.
+    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports may, but its new copy needs a
+    /// different node. The ports stay reachable, because every node forwards them to the copy, wherever the copy runs.
     pub fn may_start_first(&self) -> bool {
-        // A program in the node's network opens its ports there.
+        // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
         let needs_its_node = |port: &PortSpec| port.public.is_some() && (port.udp || self.container.is_none());
         !self.ports.iter().any(needs_its_node) && !uses_node_network && self.data().next().is_none()
     }
 
-    /// The spec of the task that `disco run` makes: with the same environment, files, volumes and links. The task's first process only
-    /// waits until it is killed.
+    /// The spec of the task that `disco run` makes. The task has the same environment, files, volumes and links as the service. Its first
+    /// process does nothing but wait until it is killed.
     pub fn for_single_task(&self) -> ServiceSpec {
-        // `replicas_by_hand` sets the real number of tasks to one. Replace `EveryNode` with a count of two, because with a count of one,
-        // folders of the node would bind the service to that node (see `data`).
+        // This count is not the number of tasks: `replicas_by_hand` sets that number to one. Replace `EveryNode` with two and not with one,
+        // because with a count of one, `data` would bind the service to the node whose folders it writes to.
         let replicas = if self.replicas == Replicas::EveryNode { Replicas::Count(2) } else { self.replicas };
         let restart = Restart { policy: RestartPolicy::Never, ..self.restart };
-        // The service's own tasks have the fixed ports.
+        // Remove the fixed ports, because the service's regular tasks already use them.
         let ports = self.ports.iter().map(|port| PortSpec { public: None, ..port.clone() }).collect();
         let (stop_signal, stop_timeout_ms, grace_ms) = (9, 0, 0);
         let update = ServiceSpec::default().update;
         // The service's health check would fail, because this task does not run the service's program.
         let health = Some(Health { check: Some(Check::Off), ..Health::default() });
-        // Visitors must not get to this task, and a name may belong to one service only.
+        // Remove the public names: visitors must not reach this task, and a public name may belong to only one service.
         let (after, schedule, public) = (None, None, None);
         ServiceSpec {
             replicas,
@@ -332,15 +332,15 @@ impl ServiceSpec {
         self.ports.iter().any(|p| p.public.is_some())
     }
 
-    /// The size in a node's orders, in bytes. The 128 bytes are for the rest of the order: the service's name and some numbers.
+    /// The size of one task's order in bytes: the encoded spec, plus 128 bytes for the service's name and some numbers.
     pub fn weight(&self) -> usize {
         128 + codec::encoded_len(self)
     }
 
-    /// The options with their values, by their names in cluster.js: `disco plan` shows which of them change. An option that is not set has
-    /// an empty value. `replicas` is not among them, because a person may have changed it since (`ServiceRecord::replicas_by_hand`).
+    /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the changes. An unset option has an empty
+    /// value. `replicas` is left out, because an administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
     pub fn options(&self) -> Vec<(String, Vec<String>)> {
-        // No `..`: a new field must be added here before this compiles.
+        // This pattern has no `..`, so that the compiler reports a new field that is missing here.
         let ServiceSpec {
             command,
             cwd,
@@ -398,7 +398,7 @@ impl ServiceSpec {
         options.extend(labels.iter().map(|(key, value)| option(&format!("place.labels.{key}"), [value.clone()])));
         options.extend(after.iter().flatten().map(|(name, milestone)| option(&format!("after.{name}"), [milestone.as_str().to_owned()])));
         options.extend(container.iter().flat_map(|container| container.options()));
-        // `health.grace_ms` means something different from `grace_ms`, but has the same option name. If it is set, show only it.
+        // The fields `health.grace_ms` and `grace_ms` differ in meaning but share one option name. If `health.grace_ms` is set, show that.
         if health.as_ref().is_none_or(|health| health.grace_ms.is_none()) {
             options.push(option("health.grace", [units::duration(*grace_ms)]));
         }
@@ -411,9 +411,9 @@ impl ServiceSpec {
         options
     }
 
-    /// Whether a process that was started with one spec may keep running with the other: they differ only in fields that do not affect the
-    /// process. (With another number of copies, a folder of the node may begin or cease to be data that binds the service. Only a new task
-    /// records this.)
+    /// Whether a process that was started with one spec may keep running with the other spec. It may if the specs differ only in fields
+    /// that do not affect the process. `data` must be equal too: the number of copies decides whether a folder of the node binds the
+    /// service to that node, and the state records this binding only when it creates a new task.
     pub fn runs_alike(&self, other: &ServiceSpec) -> bool {
         let process = |s: &ServiceSpec| ServiceSpec {
             replicas: Replicas::EveryNode,
@@ -444,12 +444,12 @@ pub struct ServiceRecord {
     /// processes may keep running.
     #[n(1)]
     pub version: u64,
-    /// Specs by version: the newest, the last one that was rolled out completely, the one that `rollback` restores, and those of existing
-    /// tasks.
+    /// The specs by version. Kept are the newest version, the last version that was rolled out completely, the version that `rollback`
+    /// restores, and the versions of existing tasks.
     #[n(2)]
     pub specs: BTreeMap<u64, ServiceSpec>,
-    /// The number of copies that a person or a script has set. It is valid until the next `disco apply`, or until cluster.js declares
-    /// something else.
+    /// The number of copies that an administrator or a script has set. It overrides the declared number until the next `disco apply`, or
+    /// until the declaration of cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
     #[n(4)]
@@ -458,15 +458,15 @@ pub struct ServiceRecord {
     /// The newest earlier version that was rolled out completely. `rollback_target` begins its search here.
     #[n(6)]
     pub last_completed: Option<u64>,
-    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that has not failed yet is not missing. Each
-    /// change adds the event `service.healthy` or `service.degraded`.
+    /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that is still starting counts as missing only
+    /// after it has failed. Each change adds the event `service.healthy` or `service.degraded`.
     #[n(7)]
     pub healthy: bool,
     /// `None`: the service has no schedule.
     #[n(8)]
     pub runs: Option<Box<Runs>>,
-    /// The version of the newest restart or changed secret. Tasks of earlier versions must be replaced, even if a later version has the
-    /// same program.
+    /// The version that the latest restart or change of a secret created. Tasks of earlier versions must be replaced, even if a later
+    /// version has the same program.
     #[n(9)]
     pub renewed: Option<u64>,
     /// If this version is a rollback after a stopped update: why that update stopped.
@@ -491,7 +491,7 @@ impl ServiceRecord {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
     }
 
-    /// The version that `rollback` restores: the newest one up to `last_completed` whose spec differs from the present one.
+    /// The version that `rollback` restores: the newest version, not later than `last_completed`, whose spec differs from the current spec.
     pub fn rollback_target(&self) -> Option<u64> {
         let before = self.specs.range(..=self.last_completed?).rev();
         before.filter(|(version, _)| **version != self.version).find(|(_, spec)| *spec != self.spec()).map(|(version, _)| *version)

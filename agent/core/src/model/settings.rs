@@ -1,4 +1,5 @@
-//! The options of `new Cluster({...})`, replicated.
+//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that log commands of kind N
+//! introduced.
 
 use super::{certificate::CertificateAuthority, dns::DnsProvider};
 use alloc::{collections::BTreeMap, string::String};
@@ -6,7 +7,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Settings {
-    /// Voters to aim for: 1, 3, 5 or 7.
+    /// The number of Raft voters that the cluster tries to have: 1, 3, 5 or 7.
     #[n(0)]
     pub managers: u32,
     #[n(1)]
@@ -28,7 +29,7 @@ pub struct Settings {
     /// from outside.
     #[n(7)]
     pub certificates: Option<CertificateAuthority>,
-    /// Who sets the DNS records of public names (kind 7). `None`: people.
+    /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.
     #[n(8)]
     pub dns: Option<DnsProvider>,
 }
@@ -71,7 +72,7 @@ impl BelowMin {
     }
 }
 
-/// The fields that a client has set; the others keep their value. `replace_after_ms` 0 means never.
+/// A change of the settings. A field that is `None` leaves its setting unchanged. If `replace_after_ms` is 0, instances are never replaced.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct SettingsChange {
     #[n(0)]
@@ -86,23 +87,23 @@ pub struct SettingsChange {
     pub replace_after_ms: Option<u64>,
     #[n(5)]
     pub below_min: Option<BelowMin>,
-    /// All parameters for later launches; `None`: the parameters stay as they are (kind 4).
+    /// The complete set of parameters for future launches of machines (kind 4). `None`: the parameters stay as they are.
     #[n(6)]
     pub launch: Option<BTreeMap<String, String>>,
-    /// Empty: problems are no longer posted (kind 7).
+    /// An empty string turns off the posting of problems (kind 7).
     #[n(7)]
     pub notify: Option<String>,
-    /// (kind 7)
+    /// See `Settings::certificates` (kind 7).
     #[n(8)]
     pub certificates: Option<CertificateAuthority>,
-    /// (kind 7)
+    /// See `Settings::dns` (kind 7).
     #[n(9)]
     pub dns: Option<DnsProvider>,
 }
 
 impl SettingsChange {
-    /// The kind of `Command::Configure` with this change. An older build would skip a newer field: without the launch parameters, for
-    /// example, it would launch a different machine.
+    /// The kind of a `Command::Configure` that contains this change. A newer field raises the kind, because an older build would silently
+    /// ignore the field. For example, a build that ignored the launch parameters would launch a different machine.
     pub fn kind(&self) -> u32 {
         match self {
             SettingsChange { notify: Some(_), .. } | SettingsChange { certificates: Some(_), .. } | SettingsChange { dns: Some(_), .. } => {

@@ -1,11 +1,12 @@
-//! Finds the name that a person probably meant, for the hint "did you mean …?".
+//! Finds the name that a user probably meant, for the hint "did you mean …?".
 
 use alloc::{string::String, vec::Vec};
 
 /// Only this many characters are compared: a longer name is not a typing error, and comparing all of it would take long.
 const CHARS_COMPARED: usize = 64;
 
-/// The known name that differs from `name` by the fewest edits, if those are at most about a third of its letters.
+/// Returns the known name that differs from `name` by the fewest edits. A name is considered only if the number of edits is at most about a
+/// third of the length of the longer name.
 pub fn nearest(name: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let name: String = name.chars().take(CHARS_COMPARED).collect();
     let is_near = |(edits, known): &(usize, String)| *edits <= 1 + known.len().max(name.len()) / 3;

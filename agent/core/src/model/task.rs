@@ -26,7 +26,7 @@ pub struct TaskRecord {
     pub version: u64,
     #[n(3)]
     pub node: NodeId,
-    /// False: the task must stop. The record is deleted once the task's node reports the end (or is gone for good).
+    /// False: the task must stop. The record is deleted when the task's node reports that the task has ended, or when the node is removed.
     #[n(4)]
     pub wanted: bool,
     #[n(5)]
@@ -40,28 +40,28 @@ pub struct TaskRecord {
 
 /// Defines when a task is *healthy*. All other code uses these functions.
 ///
-/// There are three definitions for three purposes. They differ for tasks on lost nodes, and for tasks that are paused or held because fewer
-/// than `min_nodes` nodes are alive. All three use `does_its_job`, which depends on the task's state. `logic/supervisor.rs` decides that
-/// state on the task's node. `node` is the state of that node, `None` if the node was removed.
+/// There are three definitions for three purposes. They differ for tasks on lost nodes, and for tasks that are paused or held (not running)
+/// because fewer than `min_nodes` nodes are alive. All three use `does_its_job`, which depends on the task's state. `logic/supervisor.rs`
+/// decides that state on the task's node. The argument `node` is the state of the task's node, or `None` if the node was removed.
 impl TaskRecord {
     /// The task runs and is healthy, or it ended as intended.
     fn does_its_job(&self) -> bool {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
     }
 
-    /// For updates and placement: the task needs no replacement. Paused and held tasks need none either: a replacement would not run,
-    /// because too few nodes are alive. A lost node's last report counts until the plan gives up the tasks of that node.
+    /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks need no replacement, because too few
+    /// nodes are alive to run one. For a task on a lost node, the node's last report is used until the leader stops the tasks of that node.
     pub fn is_up(&self) -> bool {
         self.does_its_job() || matches!(self.seen.state, TaskState::Paused | TaskState::Held)
     }
 
-    /// For the events `service.healthy` and `service.degraded`: like `is_up`, but tasks on a lost node do not count, because the node's
-    /// last report may no longer be true.
+    /// Like `is_up`, but false for a task on a lost node, because the node's last report may be outdated. Used for the events
+    /// `service.healthy` and `service.degraded`.
     pub fn is_up_on(&self, node: Option<NodeState>) -> bool {
         self.is_up() && is_present(node)
     }
 
-    /// For the event `service.degraded`: the task was placed and has not failed yet, so its service is not degraded.
+    /// Whether the task is starting for the first time and has not failed yet. Such a task does not cause the event `service.degraded`.
     pub fn is_coming_on(&self, node: Option<NodeState>) -> bool {
         let waits = matches!(self.seen.state, TaskState::Pending | TaskState::Starting);
         waits && !self.started && self.seen.restarts == 0 && self.seen.error.is_empty() && is_present(node)
@@ -72,13 +72,13 @@ impl TaskRecord {
         self.wanted && self.still_answers(node)
     }
 
-    /// Like `takes_connections`, but also true for a task that must stop, until its node begins to stop it.
+    /// Like `takes_connections`, but stays true for a task that is no longer wanted until its node begins to stop the task.
     pub fn still_answers(&self, node: Option<NodeState>) -> bool {
         self.seen.state == TaskState::Running && is_present(node)
     }
 
-    /// For people and scripts: `healthy` in the status, and what `disco apply` waits for. Paused and held tasks do not count,
-    /// because they serve no request. A task that has ended as intended needs no node any more.
+    /// The value of `healthy` in the status, and what `disco apply` waits for. Paused and held tasks are not healthy, because they serve no
+    /// requests. A task that has ended as intended stays healthy even if its node is lost.
     pub fn is_healthy(&self, node: Option<NodeState>) -> bool {
         self.seen.state == TaskState::Exited || (self.does_its_job() && is_present(node))
     }
@@ -97,7 +97,7 @@ pub struct TaskSeen {
     pub state: TaskState,
     #[n(2)]
     pub exit: Option<Exit>,
-    /// Why the task does not run, as text for people.
+    /// Why the task does not run, as a message for the user.
     #[n(3)]
     pub error: String,
     /// Maps each declared port to the port on the node.
@@ -107,13 +107,14 @@ pub struct TaskSeen {
     pub restarts: u32,
     #[n(6)]
     pub pid: u32,
-    /// While the node fetches the task's image, or the image of the service's next version: how much of it the node has, in percent.
+    /// The progress in percent while the node downloads the task's image, or the image of the service's next version.
     #[n(7)]
     pub fetched: Option<u8>,
-    /// The node has the image of this later version of the service, so an update may stop the task.
+    /// A later version of the service whose image the node has downloaded. An update to that version may now stop the task.
     #[n(8)]
     pub ready_for: Option<u64>,
-    /// The TCP ports on which the task listens in its own network. `None`: it has no network of its own, or its node has not looked yet.
+    /// The TCP ports on which the task listens in its own network. `None`: it has no own network, or its node has not checked the ports
+    /// yet.
     #[n(9)]
     pub listening: Option<Vec<u16>>,
     /// The error of a failed health check: why the task does not count as running yet, or why it was restarted last.
@@ -152,7 +153,7 @@ pub enum TaskState {
     /// Placed; its node has not reported it yet.
     #[n(0)]
     Pending,
-    /// The task is not healthy yet (without a check: it has not stayed up for `grace`), or it waits for its next restart.
+    /// The task is not healthy yet, or it waits for its next restart. Without a health check, it is healthy once it has run for `grace`.
     #[n(1)]
     Starting,
     #[n(2)]
@@ -160,10 +161,10 @@ pub enum TaskState {
     /// The task was asked to end, perhaps because it is unhealthy.
     #[n(3)]
     Stopping,
-    /// Ended as intended (it was asked to, or it ended with exit 0 and no restart is wanted).
+    /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is wanted.
     #[n(4)]
     Exited,
-    /// Ended without another restart, or could not be started.
+    /// The task ended and will not be restarted, or it could not be started.
     #[n(5)]
     Failed,
     /// Its processes are paused, because too few nodes are alive.
@@ -199,7 +200,7 @@ pub enum Exit {
     Code(#[n(0)] i32),
     #[n(1)]
     Signal(#[n(0)] i32),
-    /// The exit status could not be read, because the runtime found the task running and is not its parent: counts as failed.
+    /// The exit status is unknown, because the runtime found the task already running and is not its parent process. Treated as a failure.
     #[n(2)]
     Unknown,
 }
@@ -217,14 +218,14 @@ pub struct TaskOrder {
     pub wanted: bool,
     #[n(4)]
     pub spec: ServiceSpec,
-    /// The task is wanted, but not now, because too few nodes are alive.
+    /// If set, the task is wanted but must not run now, because too few nodes are alive.
     #[n(5)]
     pub hold: Option<Hold>,
-    /// The number of the service's user. If the spec names no user and the node can switch users, the task runs as this user.
+    /// The Unix user id of the service. If the spec names no user and the node can switch users, the task runs as this user.
     #[n(6)]
     pub user: Option<u32>,
-    /// The number of each volume in `ServiceSpec::data`, in the same order. A volume that was given up and created again has a new number,
-    /// and begins empty.
+    /// The identifying number of each volume in `ServiceSpec::data`, in the same order. A volume that was removed and created again has a
+    /// new number, and begins empty.
     #[n(7)]
     #[cbor(default)]
     pub volumes: Vec<u64>,
@@ -232,17 +233,17 @@ pub struct TaskOrder {
     #[n(8)]
     #[cbor(default)]
     pub link_ports: BTreeMap<String, u16>,
-    /// The task must stop, but runs on for `DRAIN_MS`, while new visitors of its public service already reach other tasks.
+    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile new visitors of its public service go to other tasks.
     #[n(9)]
     #[cbor(default)]
     pub drains: bool,
-    /// The most bytes that each volume may take, by its number. Volumes without a limit are missing here.
+    /// The size limit of each volume in bytes, by the volume's number. Volumes without a limit are missing here.
     #[n(18)]
     #[cbor(default)]
     pub sizes: BTreeMap<u64, u64>,
 }
 
-/// The image of a service's next version. The node of the present task fetches it before an update stops this task.
+/// The image of a service's next version. The node of the current task downloads the image before an update stops that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NextImage {
     /// The present task.
@@ -282,7 +283,7 @@ pub struct Orders {
     #[n(4)]
     #[cbor(default)]
     pub next_images: Vec<NextImage>,
-    /// Which connections the node carries for its tasks.
+    /// The links between services whose connections the node forwards for its tasks.
     #[n(5)]
     #[cbor(default)]
     pub links: Box<LinkTable>,
@@ -290,7 +291,8 @@ pub struct Orders {
     #[n(6)]
     #[cbor(default)]
     pub ingress: Box<IngressTable>,
-    /// Grants the node a lease (`model::lease`), which counts from when the node sent the report with this `wall_ms`. Never stored.
+    /// If set, the node gets a lease (`model::lease`). The value is `wall_ms` of the node's report, and the lease begins when the node sent
+    /// that report. This field is never stored.
     #[n(11)]
     pub lease: Option<u64>,
 }
@@ -298,8 +300,8 @@ pub struct Orders {
 /// What the runtime driver reports about a process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskEvent {
-    /// The process runs. `ready`: the task counts as running at once, without `grace`, because its process ran already before this report.
-    /// For example, the daemon has restarted.
+    /// The process runs. `ready` is true if the process was already running before this report, for example because the daemon has
+    /// restarted. The task then counts as running at once, without waiting for `grace`.
     #[n(0)]
     Up {
         #[n(0)]
@@ -331,7 +333,7 @@ pub enum TaskEvent {
         #[n(1)]
         why: String,
     },
-    /// At least this much of the running task's output is missing from its log, because writing it to disk failed.
+    /// Part of the running task's output is missing from its log, because writing to the disk failed. The numbers are lower bounds.
     #[n(4)]
     OutputLost {
         #[n(0)]
@@ -339,13 +341,13 @@ pub enum TaskEvent {
         #[n(1)]
         bytes: u64,
     },
-    /// This much of the task's image is on the node, in percent.
+    /// The progress of the download of the task's image, in percent.
     #[n(5)]
     Fetching(#[n(0)] u8),
     /// The task's image is on the node.
     #[n(6)]
     Fetched,
-    /// The task's image cannot be fetched. `why` is text for people.
+    /// The task's image cannot be fetched. `why` is a message for the user.
     #[n(7)]
     NotFetched {
         #[n(0)]
@@ -359,15 +361,15 @@ pub enum TaskEvent {
         #[n(1)]
         image: ImageNews,
     },
-    /// A health check has failed, or is the first to pass since the start or since a failure. Further passes are not reported.
+    /// The result of a health check. Every failure is reported, but a pass only if it is the first since the start or since a failure.
     #[n(9)]
     Checked {
-        /// Why it has failed, as text for people. `None`: it has passed.
+        /// Why it has failed, as a message for the user. `None`: it has passed.
         #[n(0)]
         failure: Option<String>,
     },
-    /// The program that checks the task needs the task's secrets, and this runtime does not have them, because another runtime started the
-    /// task. The call `Secrets` must follow.
+    /// The task's health check needs the task's secrets. This runtime does not have them, because an earlier runtime started the task. The
+    /// daemon must answer with `TaskCall::Secrets`.
     #[n(10)]
     LacksSecrets,
     /// The TCP ports on which the running task listens in its own network. The runtime reports them when they have changed.
@@ -375,10 +377,11 @@ pub enum TaskEvent {
     Listening(#[n(0)] Vec<u16>),
 }
 
-/// Calls for the runtime driver. At least one `TaskEvent` follows each call, except `Pause`, `Forget`, `Secrets` and `Lease`.
+/// Calls for the runtime driver. The driver answers each call with at least one `TaskEvent`, except `Pause`, `Forget`, `Secrets` and
+/// `Lease`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
-    /// Start the task (its earlier process has ended). `Up` or `NotStarted` follows, later `Ended` or `Failed`.
+    /// Start the task. Any earlier process of the task has ended. `Up` or `NotStarted` follows, and after `Up` later `Ended` or `Failed`.
     #[n(0)]
     Start {
         #[n(0)]
@@ -389,7 +392,7 @@ pub enum TaskCall {
         #[n(2)]
         secrets: TaskSecrets,
     },
-    /// Ask the task to end with `signal`, wait until all its processes have ended, and kill the rest after `timeout_ms`. `Ended` follows.
+    /// Send `signal` to the task and wait until all its processes have ended. Kill any that remain after `timeout_ms`. `Ended` follows.
     #[n(1)]
     Stop {
         #[n(0)]
@@ -398,10 +401,10 @@ pub enum TaskCall {
         signal: u32,
         #[n(2)]
         timeout_ms: u64,
-        /// Why the task has failed: then `Failed` follows instead of `Ended`. `None`: the task has not failed.
+        /// If set, the task is stopped because it has failed for this reason, and `Failed` follows instead of `Ended`.
         #[n(3)]
         failure: Option<String>,
-        /// Before the signal, wait until the task's callers have closed their connections, at most for another `timeout_ms`.
+        /// Before sending the signal, wait until the task's callers have closed their connections. This wait has its own `timeout_ms`.
         #[n(4)]
         #[cbor(default)]
         drains: bool,
@@ -430,7 +433,7 @@ pub enum TaskCall {
         /// The login for the image's registry (`SecretValue::as_login`), if there is one.
         #[n(2)]
         login: Option<SecretValue>,
-        /// The images that contain the files beside cluster.js that the task uses.
+        /// The images that hold the task's local files, which come from the folder of cluster.js.
         #[n(3)]
         files: Vec<Image>,
     },
@@ -451,8 +454,8 @@ pub enum TaskCall {
         #[n(1)]
         secrets: TaskSecrets,
     },
-    /// The leases of all tasks (`model::lease`) count from this moment. If a task's lease has expired, the runtime kills the task and
-    /// refuses to start it.
+    /// Renew the leases of all tasks (`model::lease`), starting at `since_ms`. If a task's lease has expired, the runtime kills the task
+    /// and refuses to start it.
     #[n(11)]
     Lease {
         /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the runner.

@@ -9,13 +9,13 @@ use minicbor::{Decode, Encode};
 #[cbor(transparent)]
 pub struct TokenKey(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 
-/// A token that a person asked for. The secret itself is never stored.
+/// A token that a user has created. The secret itself is never stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TokenRecord {
     /// Short public name, shown by `token ls`.
     #[n(0)]
     pub id: String,
-    /// SHA-256 of the secret, as long as builds before kind 6 must be able to read the state; empty afterwards.
+    /// SHA-256 of the secret. It is stored only while builds older than kind 6 must be able to read the state, and is empty afterwards.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub hash: Vec<u8>,
     #[n(2)]
@@ -37,7 +37,7 @@ pub struct TokenRecord {
 /// Labels that a token gives to the nodes that it admits. If a label has no value here, the node chooses the value.
 pub type TokenLabels = BTreeMap<String, Option<String>>;
 
-/// Parses labels as people write them: `disk=ssd`, or only `zone` if the node chooses the value.
+/// Parses labels as users write them: `disk=ssd`, or only `zone` if the node chooses the value.
 pub fn read_labels(texts: &[String]) -> TokenLabels {
     let read = |text: &String| match text.split_once('=') {
         Some((key, value)) => (key.into(), Some(value.into())),
@@ -52,11 +52,12 @@ pub fn write_labels(labels: &TokenLabels) -> Vec<String> {
     labels.iter().map(write).collect()
 }
 
-/// What a client sent about its token. The driver has checked that the client has the secret.
+/// The token that a joining client has presented. The driver has already checked that the client knows the token's secret.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ShownToken {
     pub key: TokenKey,
-    /// For a launch token: the part of the secret before the last dot, which names the launch. Otherwise empty.
+    /// For a launch token (the token of a machine that the cluster launched): the part of the secret before the last dot. This part
+    /// identifies the launch. Empty for other tokens.
     pub launch: String,
     /// The client sent the secret itself, as builds before kind 6 do. Newer clients only prove that they have the secret.
     pub sent: bool,
@@ -76,7 +77,7 @@ pub enum Credential {
     /// A token from `disco token create`, by its id.
     #[n(0)]
     Token(#[n(0)] String),
-    /// The derived token of a launch. The leader checked it before the proposal.
+    /// The token that was derived for the launch of a machine. The leader has checked the token before it proposed the join.
     #[n(1)]
     Launch(#[n(0)] super::ids::OperationId),
 }

@@ -4,20 +4,22 @@ use super::project::Project;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Topic {
-    /// Keys of a project. People and the project's script may change them. The leader's plan does not depend on keys.
+    /// A project's keys in the key-value store. Administrators and the project's script may change them. The leader's plan does not depend
+    /// on these keys.
     Keys(Project),
-    /// The modules of a project: people may change them, even if they have only a deploy certificate.
+    /// The JavaScript modules of a project. Administrators may change them, and so may clients with a deploy certificate for the project.
     Modules(Project),
-    /// The declaration of a service: only the project's script may ask for it.
+    /// The declaration of a service. Only the project's script may change it.
     Service(Project),
-    /// The copies of a declared service. People and the project's script may change them.
+    /// Operations on a declared service, like scaling, restarting and rolling back. Administrators and the project's script may request
+    /// them.
     Copies(Project),
-    /// The number of nodes. People and the first project's script may change it.
+    /// The number of nodes. Administrators and the first project's script may change it.
     Size,
-    /// Everything else that people may ask for. Scripts and nodes may not.
+    /// All other commands that administrators may request. Scripts and nodes may not request them.
     Cluster,
-    /// What `configure` of a project declared. Only the leader proposes it.
+    /// The declaration that a project's `configure()` has returned. Only the leader proposes it.
     Declaration(Project),
-    /// Commands that only the leader may propose. A request that contains one is refused.
+    /// Commands that only the leader may propose. A client's request with such a command is refused.
     Leader,
 }

@@ -1,8 +1,8 @@
-//! Sizes, cores, durations and options as people read them.
+//! Formats sizes, cores, durations and options for display.
 
 use alloc::{borrow::ToOwned, format, string::String, string::ToString, vec::Vec};
 
-/// Bytes: `64 MiB`.
+/// Formats a number of bytes, like `64 MiB`.
 pub fn size(bytes: u64) -> String {
     let units = [(1u64 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     match units.iter().find(|(unit, _)| bytes >= *unit) {
@@ -12,7 +12,7 @@ pub fn size(bytes: u64) -> String {
     }
 }
 
-/// Thousandths of a core: `0.5`.
+/// Formats thousandths of a core as cores, like `0.5`.
 pub fn cores(milli: u64) -> String {
     if milli.is_multiple_of(1000) {
         (milli / 1000).to_string()
@@ -21,19 +21,20 @@ pub fn cores(milli: u64) -> String {
     }
 }
 
-/// Milliseconds: `10 s`.
+/// Formats a duration in milliseconds, like `10 s`.
 pub fn duration(ms: u64) -> String {
     if ms.is_multiple_of(1000) { format!("{} s", ms / 1000) } else { format!("{ms} ms") }
 }
 
-/// Milliseconds since 1970: `2026-12-22 14:30 UTC`.
+/// Formats a time in milliseconds since 1970, like `2026-12-22 14:30 UTC`.
 pub fn utc(ms: u64) -> String {
     let minutes = (ms / 60_000).cast_signed();
     let (year, month, day) = civil(minutes / 1_440);
     format!("{year}-{month:02}-{day:02} {:02}:{:02} UTC", minutes % 1_440 / 60, minutes % 60)
 }
 
-/// The year, month and day of a day since 1970 in the Gregorian calendar. (H. Hinnant, "chrono-compatible low-level date algorithms")
+/// Converts a number of days since 1970 to year, month and day in the Gregorian calendar. The algorithm is from H. Hinnant,
+/// "chrono-compatible low-level date algorithms".
 pub fn civil(day: i64) -> (i64, i64, i64) {
     let since = day + 719_468;
     let (era, in_era) = (since.div_euclid(146_097), since.rem_euclid(146_097));
@@ -53,7 +54,7 @@ pub fn day_of(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + in_era * 365 + in_era / 4 - in_era / 100 + in_year - 719_468
 }
 
-/// An option of a service for `disco plan`: its name in cluster.js, and its value in parts.
+/// An option of a service for `disco plan`: its name in cluster.js, and its value as a list of strings.
 pub(super) fn option(name: &str, value: impl IntoIterator<Item = String>) -> (String, Vec<String>) {
     (name.to_owned(), value.into_iter().collect())
 }

@@ -1,4 +1,7 @@
 //! Volumes: folders with data, each on one node.
+//!
+//! To *give up* a volume means to remove it from use, for example with `disco volume rm`. Its data is kept for a while afterwards. A *copy*
+//! is a backup of a volume. The copies of a volume are stored in a *repository*, on another node or in a bucket (`copies.rs`).
 
 use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
@@ -9,8 +12,8 @@ use super::{
 use alloc::{string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// A volume in the replicated state. The state stores it under its full name, like `data` or `blog/data`. A folder of the node that a
-/// single task writes to is stored in the same way, under its path, like `/mnt/photos`.
+/// A volume in the replicated state. The state stores it under its full name, like `data` or `blog/data`. If a service with one task writes
+/// to a folder of its node, the state records that folder as a volume too, under its path, like `/mnt/photos`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeRecord {
     /// The node that has the data. This never changes.
@@ -18,15 +21,16 @@ pub struct VolumeRecord {
     pub node: NodeId,
     #[n(1)]
     pub made_ms: u64,
-    /// Ascending, never reused: a new volume of the same name begins empty, in a folder of its own.
+    /// Identifies the volume. Numbers are never reused, so a new volume with the same name gets its own folder and begins empty.
     #[n(2)]
     pub number: u64,
 }
 
-/// A volume that a person gave up, or one whose data is still arriving. Its data is on the node until it is deleted.
+/// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is
+/// deleted.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GivenUpVolume {
-    /// The full name that it had, or will get.
+    /// The full name that the volume had before it was given up, or that it will get when all data has arrived.
     #[n(0)]
     pub name: String,
     #[n(1)]
@@ -34,20 +38,21 @@ pub struct GivenUpVolume {
     /// When it was given up, or its import began.
     #[n(2)]
     pub since_ms: u64,
-    /// The data is no longer kept, and its node must delete it.
+    /// The time for keeping the data is over, and the volume's node must delete the data.
     #[n(3)]
     pub is_over: bool,
-    /// The number of the import that fills it.
+    /// If the volume's data is still arriving: the number that identifies this import.
     #[n(4)]
     pub import: Option<u64>,
-    /// Its data comes from this copy.
+    /// If the volume is being restored: the copy from which its data comes.
     #[n(5)]
     pub copy: Option<CopySource>,
-    /// This volume was replaced by one restored from a copy, so it may have newer data than its replacement. Only a person may delete it.
+    /// This volume was replaced by a volume that was restored from a copy. Its data may be newer than the copy, so the data is never
+    /// deleted automatically.
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
-    /// A move or an import has replaced this volume, so a person can bring it back only by its number, not by its name.
+    /// A move or an import has replaced this volume. To restore it, the user must give its number, because its name is not accepted.
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
@@ -58,7 +63,7 @@ impl GivenUpVolume {
         GivenUpVolume { name, record, since_ms, is_over: false, import: None, copy: None, stays: false, is_replaced: false }
     }
 
-    /// How long its data stays after `since_ms`. `None`: until a person deletes it.
+    /// How long the data is kept after `since_ms`. `None`: until a user deletes it.
     pub fn kept_ms(&self) -> Option<u64> {
         match self.import {
             _ if self.stays => None,
@@ -67,7 +72,7 @@ impl GivenUpVolume {
         }
     }
 
-    /// When its data is deleted, unless a person decides otherwise.
+    /// When the data will be deleted automatically. `None`: never.
     pub fn deleted_ms(&self) -> Option<u64> {
         if self.is_over { Some(self.since_ms) } else { Some(self.since_ms.saturating_add(self.kept_ms()?)) }
     }
@@ -90,7 +95,7 @@ pub struct VolumeView {
 /// A change of the volumes, in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum VolumeChange {
-    /// A person gives up a volume. Its data stays for a while.
+    /// A user gives up a volume. Its data stays for a while.
     #[n(0)]
     Remove {
         /// Its full name.
@@ -105,7 +110,7 @@ pub enum VolumeChange {
     Restore {
         #[n(0)]
         number: u64,
-        /// Bring it back even if there is another volume with the same name. That volume is then given up.
+        /// Bring the volume back even if another volume has the same name. The other volume is then given up.
         #[n(1)]
         replace: bool,
         /// Set if this restore ends an import: all data of the import with this number has arrived.
@@ -127,7 +132,7 @@ pub enum VolumeChange {
         #[n(3)]
         replace: bool,
     },
-    /// The data of a given-up volume must be deleted. Refused before its time is over, unless `early` is set.
+    /// Orders the deletion of a given-up volume's data. Unless `early` is set, this is refused while the data must still be kept.
     #[n(3)]
     Delete {
         #[n(0)]
@@ -138,7 +143,7 @@ pub enum VolumeChange {
     /// The node has deleted the given-up volume or the repository with this number.
     #[n(4)]
     Forget(#[n(0)] u64),
-    /// A copy of the volume is due now.
+    /// Requests a new copy of the volume now.
     #[n(5)]
     Copy {
         /// Its full name.
@@ -147,7 +152,7 @@ pub enum VolumeChange {
         /// The node that gets the copy; `None`: the cluster chooses.
         #[n(1)]
         node: Option<NodeId>,
-        /// The plan, not a person, asks for the copy. See [`Repository::is_planned`].
+        /// True if the leader's plan requested the copy, false if a user did. See [`Repository::is_planned`].
         #[n(2)]
         is_planned: bool,
     },
@@ -162,7 +167,7 @@ pub enum VolumeChange {
     /// Prepares a new volume on `node`. The volume gets its data from a copy in `repository`.
     #[n(7)]
     FromCopy {
-        /// Its full name. If the copied volume has this name, the new one takes its place.
+        /// The new volume's full name. If the original volume has this name, the new volume replaces the original.
         #[n(0)]
         name: String,
         #[n(1)]
@@ -176,10 +181,10 @@ pub enum VolumeChange {
         #[n(8)]
         at_ms: Option<u64>,
     },
-    /// The new volume with this number has the data of its copy.
+    /// The new volume with this number has received all data from the copy.
     #[n(8)]
     Filled(#[n(0)] u64),
-    /// Copying has failed: either into this repository, or from this repository into the new volume `volume`.
+    /// Copying has failed, either into this repository, or from this repository into the new volume with the number `volume`.
     #[n(9)]
     CopyFailed {
         #[n(0)]
@@ -187,15 +192,15 @@ pub enum VolumeChange {
         /// `None`: the copy into the repository has failed.
         #[n(1)]
         volume: Option<u64>,
-        /// Text for people.
+        /// A message for the user.
         #[n(2)]
         why: String,
-        /// The keeper has too little room.
+        /// The node or bucket that stores the repository has too little free space.
         #[n(3)]
         is_full: bool,
     },
-    /// Moves a volume to this node, with all volumes that services use together with it. If `node` is the volume's current node, this
-    /// cancels a move in progress.
+    /// Moves a volume to `node`. If a service uses the volume together with other volumes, those volumes move too. If `node` is the
+    /// volume's current node, this change cancels a move in progress.
     #[n(10)]
     Move {
         /// Its full name.
@@ -204,7 +209,7 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// The part of the move with this repository has completed a step.
+    /// One volume of the current move has completed a step. `repository` identifies the volume, because each has its own repository.
     #[n(11)]
     Moved {
         #[n(0)]
@@ -215,19 +220,19 @@ pub enum VolumeChange {
         #[n(2)]
         snapshot: String,
     },
-    /// The part of the move with this repository has failed.
+    /// The move of one volume has failed. `repository` identifies the volume, as in `Moved`.
     #[n(12)]
     MoveFailed {
         #[n(0)]
         repository: u64,
-        /// Text for people.
+        /// A message for the user.
         #[n(1)]
         why: String,
         /// Another attempt would not help.
         #[n(2)]
         is_final: bool,
     },
-    /// Records the time zone of a node with volumes, so that they can be copied during the node's night.
+    /// Records the time zone of a node with volumes, so that the volumes can be copied at night in the node's local time.
     #[n(13)]
     Zone {
         #[n(0)]
@@ -236,7 +241,8 @@ pub enum VolumeChange {
         #[n(1)]
         rule: String,
     },
-    /// Carries out `on_loss`: prepares new volumes for this one, and for all volumes that services use together with it.
+    /// Carries out the option `on_loss` after a volume's node was lost: prepares a new volume on another node, to be filled from a copy. If
+    /// a service uses the volume together with other volumes, those volumes are replaced too.
     #[n(18)]
     Lost {
         /// Its full name.
@@ -245,7 +251,7 @@ pub enum VolumeChange {
         /// The node that gets the new volumes.
         #[n(1)]
         node: NodeId,
-        /// How long the leader has not heard from the volume's node.
+        /// The time since the leader last heard from the volume's node.
         #[n(2)]
         silent_ms: u64,
     },
@@ -257,7 +263,7 @@ impl VolumeChange {
         use self::VolumeChange::*;
         match self {
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
-            // The leader asks for these when a node has done its work.
+            // The leader proposes these changes when a node reports the result of its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
             Lost { .. } => Topic::Leader,
         }

@@ -3,7 +3,8 @@
 use super::{change::ProjectChange, command::Command, project::Project};
 
 impl Command {
-    /// The command for a change within a project. For the first project, it is the command that older builds know, if there is one.
+    /// Returns the log command for a change within a project. Older builds know only the first project and have their own commands for most
+    /// of its changes. So for the first project, this returns the older command if there is one.
     pub fn within(project: Project, change: ProjectChange) -> Command {
         if !project.is_first() {
             return Command::Project { project, change };

@@ -1,4 +1,5 @@
-//! Tests the cluster's own backup on a cluster of one node: when it goes to the bucket, who gets it, and which cluster takes it.
+//! Tests the backup of the cluster's state, on a cluster of one node: when it is uploaded to the bucket, which clients may download it, and
+//! into which clusters it can be restored.
 
 use crate::world::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
@@ -30,7 +31,7 @@ fn using(secret: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), secret.into())])), ..spec("a", 1) }
 }
 
-/// A cluster with a service, its secret and a key, and its backup.
+/// Returns a cluster that has a service, a secret and a key-value pair, and a backup of that cluster.
 fn backed_up() -> (World, SecretValue) {
     let mut world = World::new();
     ["db", BACKUP_KEY].iter().for_each(|name| set(&mut world, name));
@@ -41,7 +42,7 @@ fn backed_up() -> (World, SecretValue) {
     (world, backup.content)
 }
 
-/// A new cluster with another key for secrets.
+/// A new cluster that encrypts its secrets with a different key than the cluster from `backed_up`.
 fn new_cluster() -> World {
     let config = config(true);
     let config = Config { keyring: config.keyring.clone().map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }), ..config };
@@ -117,7 +118,7 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     world.advance(2_000);
     assert!(world.uploads.is_empty() && world.status(Query::Status).notes[0].contains("`disco backup FILE`"));
 
-    // Lets time pass, and answers the upload. Returns whether there was one.
+    // Lets time pass, and answers the upload with `outcome`. Returns whether the leader has started an upload.
     let upload = |world: &mut World, after_ms: u64, outcome: Result<(), &str>| {
         world.now.mono += after_ms;
         world.now.wall += after_ms;

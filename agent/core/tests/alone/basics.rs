@@ -13,7 +13,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// The same node, started again from its old disk, while no task runs.
+/// Starts the same node again from its disk, without any running tasks.
 fn restarted(world: &World) -> World {
     World::start(world.disk.clone(), false, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
 }
@@ -107,8 +107,8 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     let (labels, instance) = (BTreeMap::new(), None);
     let node = Joiner { id, name, address, public_key, cpus: 1, memory: 1, labels, instance, commands_known: KINDS_KNOWN };
 
-    // The disk contains the log entry of the token, but not the record that it is committed. The disk is also slow, so requests arrive
-    // before the node can lead.
+    // The disk contains the log entry that created the token, but does not record that this entry is committed. The disk is also slow, so
+    // join requests arrive before the node can act as the leader.
     let now = Now { mono: 1000, wall: 1_000_000 };
     let mut replica =
         Replica::new(config(false), disco_core::model::io::Restored { hard_state: before, ..world.disk }, 1, now).expect("starts");

@@ -1,4 +1,4 @@
-//! Tests how a cluster of one node orders and renews certificates. The tests play the certificate authority.
+//! Tests how a cluster of one node orders and renews certificates. The tests act as the certificate authority.
 
 use crate::world::{PLAIN, World, spec};
 use disco_core::model::{
@@ -27,13 +27,13 @@ fn key(name: &str) -> SecretValue {
 }
 
 impl World {
-    /// Lets hours pass at once.
+    /// Moves the clocks forward by `ms` in one step, and then lets the node run for a second.
     fn skip(&mut self, ms: u64) {
         (self.now.mono, self.now.wall) = (self.now.mono + ms, self.now.wall + ms);
         self.advance(1_000);
     }
 
-    /// The step that the leader wants to make now: the name, and the order's URL if there is one.
+    /// The leader's pending request to the authority: the domain name, and the URL of the order if an order exists.
     fn step(&self) -> Option<(&str, Option<&str>)> {
         self.certificate_call.as_ref().map(|(_, call)| match call {
             CertificateCall::MakeAccount => ("", None),
@@ -57,7 +57,7 @@ impl World {
         self.status(Query::Status).certificates
     }
 
-    /// Answers all steps of an order until there is a certificate with this life.
+    /// Answers all steps of an order, until the cluster has a certificate that is valid for `life_ms`.
     fn issue(&mut self, url: &str, life_ms: u64) {
         let authority = CertificateAuthority::lets_encrypt().url;
         self.certified(Certified::Ordered { authority, url: url.into(), key: key(url) });
@@ -71,7 +71,7 @@ impl World {
     }
 }
 
-/// A cluster with an account and a public service. The leader is about to order its first certificate.
+/// A cluster that has an account at the authority and a public service. The leader is about to order its first certificate.
 fn world(names: &[&str]) -> World {
     let mut world = World::new();
     world.has_secrets = true;

@@ -1,4 +1,4 @@
-//! Tests how the leader sets the DNS records of public names. The tests play the provider.
+//! Tests how the leader sets the DNS records of public names. The tests act as the DNS provider.
 
 use crate::world::{World, spec};
 use disco_core::model::{
@@ -26,7 +26,7 @@ impl World {
         self.advance(1_000);
     }
 
-    /// Answers the leader's call, and returns it.
+    /// Answers the leader's pending call, and returns the name and the addresses in that call.
     fn dns_answers(&mut self, outcome: Result<(), &str>) -> (String, Vec<IpAddr>) {
         let (id, DnsCall { name, addresses, .. }) = self.dns_call.take().expect("the leader sets records");
         let outcome = outcome.map_err(str::to_owned);
@@ -56,7 +56,7 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     assert_eq!(world.dns_answers(Ok(())), ("b.org".to_owned(), Vec::new()));
     assert!(world.dns_call.is_none(), "the records are removed once");
 
-    // A new leader cannot know whether the last one has finished.
+    // A new leader sets the records again, because it cannot know whether the previous leader finished setting them.
     let mut world = world.restart();
     world.advance(5_000);
     assert_eq!(world.dns_answers(Ok(())), ("a.org".to_owned(), HERE.to_vec()));

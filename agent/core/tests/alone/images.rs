@@ -1,4 +1,5 @@
-//! Tests images on one node: it keeps pushed ones, calls of its script name them, and its public ports work while it fetches one.
+//! Tests container images on one node. The node must keep pushed images and pass their names to its script. Its public ports must keep
+//! working while it downloads an image.
 
 use crate::world::World;
 use disco_core::model::{
@@ -47,7 +48,8 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 #[test]
 fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
     let mut worker = World::new().without_cluster();
-    // Returns the new number of public ports, if it has changed, and whether a task starts after that.
+    // Passes an input to the worker. Returns the new number of ports that the worker forwards to other nodes, if its table of links has
+    // changed. Also returns whether a task was started after that change.
     let mut handle = |input| {
         worker.replica.handle(input, worker.now);
         std::iter::from_fn(|| worker.replica.poll_effect()).fold((None, false), |(ports, starts), effect| match effect {

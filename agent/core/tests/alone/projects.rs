@@ -272,7 +272,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
     assert!(matches!(&answer, Answer::Refused { code: "limit", why } if why.contains("16 projects")), "{answer:?}");
 }
 
-/// Changes the cluster as if an earlier release had created it, and as if the upgrade were not finished.
+/// Changes the cluster's state to that of a cluster from an earlier release whose upgrade is not finished.
 fn before_upgrade(mut world: World) -> World {
     let snapshot = world.disk.snapshot.as_mut().expect("a new cluster has a snapshot");
     let mut state = State::decode(&snapshot.data).expect("the snapshot can be decoded");

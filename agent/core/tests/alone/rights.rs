@@ -14,8 +14,8 @@ use disco_core::model::{
     secret::SecretValue,
 };
 
-/// The commands that administrators may send. If a command is in neither this list nor one of the next lists, it must be denied. This is
-/// also true for new commands.
+/// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
+/// from a sender's list must be denied to that sender. This is also true for commands that are added in the future.
 const ADMINS_MAY: &[&str] = &[
     "Scale",
     "Configure",
@@ -79,7 +79,7 @@ fn name(command: &Command) -> String {
     format!("{} {}", samples::name(command), change.split(|letter: char| !letter.is_alphanumeric()).next().unwrap_or_default())
 }
 
-/// A sample of every command. Changes within a project belong to the first project here.
+/// A sample of every command. Samples that name a project are changed to name the first project.
 fn commands() -> Vec<Command> {
     let all = samples::samples().into_iter().flat_map(|(_, commands)| commands);
     let all = all.chain(samples::values().into_iter().map(|(_, command)| command));

@@ -28,7 +28,7 @@ fn registering(mut report: ScriptReport, kinds: &[RegistrationKind]) -> ScriptRe
     report
 }
 
-/// A cluster with modules in force: `configure` returned `report`, and `leader` succeeded.
+/// A cluster that has loaded a script: the script's `configure` hook has returned `report`, and its `leader` hook has succeeded.
 fn loaded(report: ScriptReport) -> World {
     load(World::new(), report)
 }

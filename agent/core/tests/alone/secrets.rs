@@ -15,7 +15,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// Two tasks with the secret `db` in their environment.
+/// The spec of a service with two tasks that have the secret `db` in their environment.
 fn with_secret(program: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])), ..spec(program, 2) }
 }

@@ -16,7 +16,7 @@ use std::collections::BTreeMap;
 const HOUR: u64 = 3_600_000;
 const DAYS_300: u64 = 300 * 24 * HOUR;
 
-/// A cluster whose node has a clock in the year 2027. The leader has already taken over this time.
+/// A cluster whose node has a clock that shows the year 2027. The leader has already adopted this time as the cluster's time.
 fn in_2027() -> World {
     let mut world = World::new();
     world.now.wall = 1_800_000_000_000;

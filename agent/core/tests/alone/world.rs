@@ -20,7 +20,7 @@ use disco_core::model::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// The beginning of each secret in these tests. It must never be on the disk or in the `Debug` output of an effect.
+/// The prefix of each secret in these tests. This text must never appear on the disk or in the `Debug` output of an effect.
 pub const PLAIN: &str = "hunter2";
 
 pub struct World {
@@ -36,7 +36,7 @@ pub struct World {
     pub started: u32,
     /// The secrets with which each task was started last.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
-    /// A secret was set: from now on, check that it is not shown.
+    /// True once a secret was set. From then on, every effect and every write to the disk is checked for `PLAIN`.
     pub has_secrets: bool,
     /// The images that were fetched, each with the login for its registry.
     pub logins: Vec<(String, Option<SecretValue>)>,
@@ -44,18 +44,18 @@ pub struct World {
     pub images: Vec<Image>,
     /// A program that ends at once, and its exit code.
     pub broken: Option<(&'static str, i32)>,
-    /// Script calls that wait for a result. `ended` counts how often executors were ended.
+    /// Script calls that wait for a result. `ended` counts how often the replica has asked to end the processes that run scripts.
     pub calls: VecDeque<(u64, ScriptCall)>,
     pub ended: u32,
-    /// The last step towards a certificate that waits for a result.
+    /// The pending request to the certificate authority.
     pub certificate_call: Option<(u64, CertificateCall)>,
-    /// The records that the leader wants to set, until there is a result.
+    /// The pending request to set DNS records.
     pub dns_call: Option<(u64, DnsCall)>,
     /// The uploads of the cluster's backup that wait for a result, each with its folder in the bucket.
     pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<Orders>,
-    /// The managers that the last report tries, in this order.
+    /// The managers that the node's last report was addressed to, in the order in which they would be tried.
     pub tried: Vec<ManagerAddress>,
 }
 
@@ -95,7 +95,7 @@ impl World {
         World::start(Restored::default(), true, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
     }
 
-    /// A node on a machine that an earlier release has installed.
+    /// A node on a machine that was set up by an earlier release of Disco.
     pub fn from_earlier_release() -> World {
         let config = Config { task_users: TaskUsers::Former, ..config(true) };
         World::boot(config, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())

@@ -1,4 +1,4 @@
-//! A sample of every change of certificates, under the rules of `samples.rs`.
+//! A sample of every variant of `CertificateChange`. As in `samples.rs`, this file does not compile if a variant or a field is missing.
 
 use disco_core::model::certificate::{AcmeAccount, CertificateChange};
 

@@ -1,7 +1,7 @@
 //! Replays logs that earlier releases recorded: the current code must reach exactly the same states.
 //!
-//! During an upgrade, members with two builds apply the same entries. If their states differ once, they stay different. So `apply` may
-//! treat an entry of an older kind in a new way only once `State::allows` returns true for the new kind.
+//! During an upgrade, members with different builds apply the same entries. If their states differ once, they stay different. So a new
+//! build must not change how `apply` treats an existing command until `State::allows` returns true for the new build's kind.
 //!
 //! `DISCO_RECORD=log cargo test --workspace --locked --test commands` writes the log of the newest kind. Do this once, when a release is
 //! made. The file never changes afterwards.
@@ -23,8 +23,8 @@ use std::{collections::BTreeSet, fmt::Write, fs};
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/logs");
 const LENGTH: usize = 2_000;
 
-/// The text of a recorded log. The first line is the state with which the log begins. Each further line is an entry: its term, its content,
-/// and the digest of the state after it.
+/// Returns the text of a recorded log. The first line is the initial state. Each further line describes one entry: its term, its content,
+/// and the digest of the state after the entry.
 fn record() -> String {
     let walk = walk(LENGTH);
     let mut text = format!("state {}\n", hex::encode(&walk.genesis));
@@ -42,7 +42,8 @@ fn from_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("the record holds hex digits")
 }
 
-/// Applies a recorded log and compares the state after each entry. Returns the commands in it.
+/// Applies a recorded log, and compares the state's digest with the recorded digest after each entry. Returns the names of the log's
+/// commands.
 fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
     let mut lines = text.lines();
     let genesis = lines.next().and_then(|line| line.strip_prefix("state ")).expect("the first line is a state");
@@ -95,7 +96,7 @@ fn the_recorded_logs_of_releases_still_give_the_same_states() {
     }
 }
 
-/// Every command must be carried out at least once: the log would not test a command that is always refused.
+/// Every command must succeed at least once. If a command were always refused, the recorded log would not test its effect.
 #[test]
 fn the_recorded_log_contains_every_command() {
     let refused: Vec<&str> = walk(LENGTH).carried_out.into_iter().filter(|(_, times)| *times == 0).map(|(name, _)| name).collect();

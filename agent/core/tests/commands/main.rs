@@ -1,5 +1,5 @@
-//! Compares the log commands of this build with recorded ones. During an upgrade, members with two builds share one log, so neither the
-//! bytes of old commands nor their effects may change.
+//! Compares the log commands of this build with commands that earlier releases recorded. During an upgrade, members with different builds
+//! share one log, so neither the bytes of old commands nor their effects may change.
 //!
 //! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each release must be able to read what earlier
 //!   releases wrote.
@@ -13,8 +13,8 @@ use disco_core::model::{codec, command::KINDS_KNOWN};
 use std::{fmt::Debug, fs};
 
 const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/commands/commands.txt");
-/// The newest kind of command in a release, and the fingerprint of `commands.txt`. Both change only when a release is made. Then
-/// `DISCO_RECORD=commands cargo test --workspace --locked --test commands` adds the lines of the new kind.
+/// The newest kind of command that has been released, and the fingerprint of `commands.txt`. Both change only when a release is made. At
+/// that time, run `DISCO_RECORD=commands cargo test --workspace --locked --test commands` to add the lines of the new kind.
 const RELEASED: (u32, u64) = (6, 0x935d_5e4a_ceb0_461f);
 
 const HOW_TO_ADD: &str = "\

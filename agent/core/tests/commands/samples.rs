@@ -1,5 +1,5 @@
-//! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So this file does
-//! not compile until it contains each new command, field and value.
+//! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So when a command,
+//! a field or an enum variant is added, this file does not compile until it has a sample with the addition.
 
 #[path = "certificates.rs"]
 mod certificates;
@@ -32,7 +32,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// Makes `samples()`: for each command one sample per kind, oldest kind first. The last sample fills every field.
+/// Defines `name()` and `samples()`. Each command has one sample per kind, oldest kind first. The last sample fills every field.
 macro_rules! samples {
     ($($name:ident: [$($sample:expr),+ $(,)?],)+) => {
         pub fn name(command: &Command) -> &'static str {
@@ -44,7 +44,8 @@ macro_rules! samples {
     };
 }
 
-/// Without the second of two equal samples. `full_spec` and `spec` are equal as long as no field is newer than the last release.
+/// Removes a sample that equals the previous one. This happens when no field is newer than the last release, because `full_spec` and `spec`
+/// then return the same spec.
 fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
     samples.dedup();
     samples
@@ -125,7 +126,8 @@ macro_rules! values {
     }};
 }
 
-/// A command for each value of the enums inside commands. An older build cannot read a new value, just as it cannot read a new command.
+/// A sample command for each variant of the enums that commands contain. These samples are needed because an older build cannot read a new
+/// variant, just as it cannot read a new command.
 pub fn values() -> Vec<(&'static str, Command)> {
     let operation = OperationId { cluster: ClusterId(1), epoch: 0, index: 7 };
     let mut all = Vec::new();
@@ -163,8 +165,8 @@ pub fn values() -> Vec<(&'static str, Command)> {
     all
 }
 
-/// Samples of `Proposal`, which contains the command. `Proposal` itself has no kind. So a new field needs a second sample here, and may be
-/// set only if `State::allows` permits the field's kind.
+/// Samples of `Proposal`, the wrapper around each command in the log. `Proposal` has no `kind()` method, so each sample states its kind. A
+/// new field of `Proposal` needs a second sample here. The leader may set that field only if `State::allows` permits the field's kind.
 pub fn proposals() -> Vec<(u32, Proposal)> {
     let request = Some(RequestId { client: 5, sequence: 6 });
     vec![(1, Proposal { stamp_ms: 1_000, term: 3, request, command: Command::Scale(3), fence: Some(3) })]
@@ -410,7 +412,7 @@ fn container() -> ContainerSpec {
     }
 }
 
-/// A spec as the last release can write it: every field that is newer is `None` here.
+/// A spec that the last release can write: all fields that were added since that release are `None`.
 fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
     let full = ServiceSpec {
         container: None,

@@ -1,5 +1,5 @@
-//! Makes a random log that uses every command. It takes the samples in random order and replaces their names with those that exist in the
-//! state at that moment. So most commands are carried out, and some are refused.
+//! Makes a random log that uses every command. It takes the sample commands in random order. In each sample, it replaces the names of
+//! nodes, services and so on with names that exist in the state at that moment. So most commands succeed, and some are refused.
 
 use crate::samples::{name, samples, values};
 use disco_core::{
@@ -127,8 +127,8 @@ impl Walker {
             1 => self.state.stamp_ms - 500,
             _ => self.state.stamp_ms + self.below(3_000) as u64,
         };
-        // Some requests are repeated, some are so old that their answers are forgotten, and there are more clients than the
-        // state remembers.
+        // Choose request ids that cover three cases: repeated requests, requests so old that the state has forgotten their answers, and
+        // more clients than the state remembers.
         let request = match self.below(4) {
             0 => Some(RequestId { client: self.below(2_000) as u64, sequence: self.below(3) as u64 }),
             1 => Some(RequestId { client: 1, sequence: (self.index / 3).saturating_sub(self.below(12) as u64) }),
@@ -206,7 +206,7 @@ impl Walker {
             Command::InstanceSet { id, desired } => {
                 let known = self.state.instances.values().map(|i| i.id.clone().unwrap_or_else(|| i.pending_name())).collect();
                 *id = self.pick(known, "none".into());
-                // Most machines must stay, so most terminations become `Running`.
+                // Change most terminations to `Running`, so that enough machines remain for the other commands.
                 if *desired == InstanceDesired::Terminated && !one_in(3) {
                     *desired = InstanceDesired::Running;
                 }
@@ -266,7 +266,7 @@ impl Walker {
             Command::TaskStop(task) | Command::TaskForget(task) => *task = self.task(),
             Command::TaskSeen { node, tasks } => {
                 tasks[0].number = self.task();
-                // Only tasks that were to stop and have ended can be forgotten.
+                // `TaskForget` succeeds only for a task that is no longer wanted and has ended. So often report the end of such a task.
                 let stopping: Vec<TaskNumber> = self.state.tasks.values().filter(|t| !t.wanted).map(|t| t.number).collect();
                 if !stopping.is_empty() && one_in(2) {
                     (tasks[0].number, tasks[0].state) = (stopping[number % stopping.len()], TaskState::Exited);

@@ -21,7 +21,7 @@ fn push(play: &mut Play, pushed_ms: u64) {
     play.state.images = Some(BTreeMap::from([("app:latest".into(), image)]));
 }
 
-/// Lets this time pass. Returns whether the plan removes the image then.
+/// Lets `ms` pass, and returns whether the plan then removes the image.
 fn removes_after(play: &mut Play, ms: u64) -> bool {
     play.now.mono += ms;
     play.observed.watch(&play.state, play.now.mono);
@@ -35,7 +35,7 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
     assert!(!removes_after(&mut play, 0));
     assert!(!removes_after(&mut play, IMAGE_UNUSED_MS_MAX - 1));
 
-    // A service begins to use the image. The version before the newest one counts: a rollback needs its image.
+    // Add a service whose previous version uses the image. The image counts as needed, because a rollback would return to that version.
     let with = |image: &str| ServiceSpec {
         container: Some(Box::new(ContainerSpec::new(Image { name: image.into(), digest: None }))),
         ..ServiceSpec::default()

@@ -1,5 +1,5 @@
-//! Tests how the plan brings each machine into its desired state: it launches and starts machines, ends those without a record, and asks
-//! the provider about silent ones.
+//! Tests how the leader's plan brings each machine into its desired state. The plan launches and starts machines, and terminates machines
+//! that the state has no record of. It also asks the provider about machines whose nodes have stopped sending messages.
 
 use super::*;
 
@@ -88,7 +88,8 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
     assert!(!ends(&mut play, launched(1, 2)), "this leader does not know the epoch of the launch");
     assert!(!ends(&mut play, launched(2, 0)), "the machine belongs to another cluster");
 
-    // The machine without a record counts for as long as the provider bills it. The plan launches nothing before the provider was asked.
+    // A machine without a record counts towards the number of machines for as long as the provider lists it. So a new leader must ask the
+    // provider for that list before it launches any machine.
     (play.state.desired_nodes, play.state.settings.max_nodes) = (4, 4);
     play.observed = Observed::new(NOW.mono);
     assert!(play.launches() == 0 && play.decide().contains(&Decision::Call(Call::Describe)), "{:?}", play.decide());
@@ -112,7 +113,7 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     stopped.desired = InstanceDesired::Stopped;
     assert_eq!(silent(&play), [""; 0], "this machine was stopped on purpose");
 
-    // A new leader has not received messages from any node yet. It waits for the same time before it asks the provider.
+    // A new leader has not received messages from any node yet. It also waits for `HANGS_AFTER_MS` before it asks the provider.
     play.observed = Observed::new(play.now.mono);
     play.now.mono += HANGS_AFTER_MS;
     assert_eq!(silent(&play), [""; 0]);

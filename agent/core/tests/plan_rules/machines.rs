@@ -1,4 +1,4 @@
-//! Tests how many machines the plan keeps: which machines it launches, replaces and ends, and which it must never end.
+//! Tests how many machines the leader's plan keeps: which machines it launches, replaces and terminates, and which it must never terminate.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const MACHINE: [(u64, NodeState, Option<u64>); 3] = [(1, READY, Some(1)), (2, RE
 const HOUR_MS: u64 = 3_600_000;
 
 impl Play {
-    /// The machines that the plan ends, and why.
+    /// The machines that the plan terminates, each with the reason.
     pub fn ends(&self) -> Vec<(String, EndReason)> {
         let name = |operation: &OperationId| self.state.instances[operation].id.clone().unwrap_or_default();
         let end = |d: Decision| match d {
@@ -26,7 +26,7 @@ fn three() -> Play {
     play(&MACHINE, &[1, 2, 3], &[])
 }
 
-/// Adds a node that a person started: no provider made its machine.
+/// Adds a node that a user started by hand, on a machine that does not come from a provider.
 fn join_by_hand(play: &mut Play, id: u64, state: NodeState, admitted: Role) {
     let record = NodeRecord { admitted, instance: None, since_ms: NOW.wall - 1_000, ..node(id, state, None) };
     play.state.nodes.insert(NodeId(id), record);
@@ -188,7 +188,8 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     assert_eq!(larger(true).decide(), []);
     assert_eq!(larger(false).decide(), std::slice::from_ref(&seat), "the provider confirms the memory size");
 
-    // One voter is lost for good. Nodes 4 and 5 could take its seat. Node 4 reports that it has more memory, but no provider confirms that.
+    // One voter is lost permanently, and node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no provider
+    // confirms this report.
     let mut play = larger(true);
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };
     play.state.nodes.insert(NodeId(5), fifth);

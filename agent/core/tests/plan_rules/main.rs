@@ -25,7 +25,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// The time in most tests. The leader's process has run since the cluster's time 0.
+/// The time in most tests. `mono` equals `wall`, as if the leader's process had started at the cluster's time 0.
 const NOW: Now = Now { mono: 10_000_000, wall: 10_000_000 };
 
 struct Play {
@@ -63,7 +63,8 @@ fn node(id: u64, state: NodeState, member: Option<u64>) -> NodeRecord {
     }
 }
 
-/// Makes a cluster. `nodes` are (id, state, member); node 1 leads and is member 1. Each node has its own running instance.
+/// Makes a cluster. Each item of `nodes` is (node id, node state, seat). Node 1 leads and has seat 1. Each node has its own running
+/// instance.
 fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &[u64]) -> Play {
     let first = Joiner {
         id: NodeId(1),
@@ -144,7 +145,7 @@ impl Play {
         })
     }
 
-    /// The provider lists every machine, with the memory that its node reports.
+    /// Tells the leader that the provider lists every machine, and that each machine has the memory size that its node reports.
     fn list_machines(&mut self) {
         let memory = |i: &InstanceRecord| i.node.and_then(|node| self.state.nodes.get(&node)).map(|node| node.memory);
         let seen = |i: &InstanceRecord| InstanceSeen {
@@ -227,8 +228,8 @@ fn a_dead_voter_keeps_its_seat_until_another_node_can_take_it() {
 
 #[test]
 fn a_node_that_was_just_lost_does_not_become_the_only_voter() {
-    // Node 2 is leaving, and node 1 was demoted by hand. Node 1 must still become the only voter, and not node 3, because node 3 was lost a
-    // moment ago.
+    // Node 2 is leaving, so only one voter will remain. The user has demoted node 1, but node 3 was lost a moment ago. So node 1 must be
+    // the remaining voter despite its demotion.
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))], &[1, 2, 3], &[]);
     play.state.nodes.get_mut(&NodeId(3)).expect("the node exists").since_ms = NOW.wall - 1_000;
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").leaving = true;
@@ -238,7 +239,7 @@ fn a_node_that_was_just_lost_does_not_become_the_only_voter() {
 
 #[test]
 fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
-    // Nodes 4 and 5 were unreachable for long. They returned when nodes 2 and 3 failed, but the records show neither change yet.
+    // Nodes 4 and 5 were unreachable for a long time. They returned just when nodes 2 and 3 failed. The state shows neither change yet.
     let five = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, LOST, Some(4)), (5, LOST, Some(5))];
     let mut play = play(&five, &[1, 2, 3, 4, 5], &[]);
     play.state.settings.managers = 5;
@@ -452,7 +453,7 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
     (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(2)], vec![], vec![MemberId(1)]);
     assert_eq!(play.decide(), vec![Decision::Transfer(MemberId(2))]);
 
-    // The client did not repeat its request, so the request no longer counts.
+    // The client has stopped repeating its request that the leader step down, so the request has expired.
     (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(1)], vec![MemberId(2)], vec![]);
     play.observed.ask_to_step_down(NOW.mono - 10_000);
     assert_eq!(play.decide(), vec![]);

@@ -1,4 +1,4 @@
-//! Tests what the plan does with nodes that the leader cannot call.
+//! Tests what the leader's plan does with nodes to which the leader cannot connect.
 
 use crate::*;
 use disco_core::model::{
@@ -9,7 +9,7 @@ use disco_core::model::{
 };
 
 impl Play {
-    /// The leader has failed to call the node for this long, although the node sends messages.
+    /// Records that the leader's attempts to connect to the node have failed for `for_ms`, although messages from the node still arrive.
     fn hide(&mut self, id: u64, for_ms: u64) {
         self.hide_behind(Obstacle::NoConnection, id, for_ms);
     }

@@ -1,4 +1,4 @@
-//! Tests when commands of a newer build may enter the log, and that a node that cannot read the log gets no seat.
+//! Tests when commands of a newer build may enter the log. Also tests that a node gets no seat if its build cannot read the log.
 
 use crate::{LOST, NOW, Play, READY, play};
 use disco_core::{
@@ -12,7 +12,7 @@ use disco_core::{
 
 const HOUR: u64 = 3_600_000;
 
-/// Changes the cluster as if an earlier release had created it. The leader has observed the programs of all nodes for `for_ms`.
+/// Changes the cluster as if an earlier release had created it. The leader has known for `for_ms` which kinds each node's build supports.
 fn upgraded(mut play: Play, for_ms: u64) -> Play {
     play.state.kinds_allowed = None;
     play.state.kinds_in_use = KINDS_BEFORE_CEILING;

@@ -1,4 +1,4 @@
-//! Tests that the plan ends no machine that has volumes. If there are too many machines, it ends others.
+//! Tests that the leader's plan never terminates a machine that has volumes. If there are too many machines, it terminates other machines.
 
 use super::*;
 use disco_core::{
@@ -6,7 +6,8 @@ use disco_core::{
     model::{command::Proposal, volume::VolumeRecord},
 };
 
-/// A cluster of managers in these states, each on its own machine. `data`: the nodes that have a volume. Node 2 has the volume `v2`.
+/// A cluster of managers in these states, each on its own machine. `data` lists the nodes that have a volume. A volume is named after its
+/// node: for example, the volume of node 2 is `v2`.
 fn machines(states: &[NodeState], data: &[u64], desired: u32) -> Play {
     let nodes: Vec<_> = (1..).zip(states).map(|(id, state)| (id, *state, Some(id))).collect();
     let voters: Vec<u64> = nodes.iter().map(|(id, ..)| *id).collect();
@@ -28,7 +29,7 @@ fn machines_with_volumes_are_neither_surplus_nor_replaced() {
         (three, &[2, 3], 2, vec![]),
         (one_lost, &[], 3, vec![("i-3".to_owned(), EndReason::Lost)]),
         (one_lost, &[3], 3, vec![]),
-        // The lost machine cannot end. That is no reason to end one that works.
+        // The lost machine has a volume, so it must stay. The plan must not terminate a working machine in its place.
         (one_lost, &[3], 2, vec![]),
         (one_lost, &[3], 1, surplus("i-2")),
     ];
@@ -49,7 +50,7 @@ fn a_leader_whose_machine_must_end_lets_another_node_lead() {
     let mut two = machines(&[READY; 2], &[2], 1);
     (two.group.voters, two.group.learners) = (vec![MemberId(1)], vec![MemberId(2)]);
     assert_eq!(two.decide(), [joint(&[2], &[1], &[])]);
-    // Node 2 must lead even if a person made it a worker, because there is no other node.
+    // Node 2 must become the leader even if the user has demoted it to a worker, because no other node can take over.
     prefer(&mut two, 2, Role::Worker);
     assert_eq!(two.decide(), [joint(&[2], &[1], &[])]);
 }

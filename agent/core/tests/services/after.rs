@@ -1,4 +1,5 @@
-//! Tests `after`: services wait for others before they start for the first time or are updated, and never when tasks restart.
+//! Tests the option `after`. A service waits for other services before its first start and before an update, but not when its tasks
+//! restart.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::logic::state::Outcome;
@@ -45,7 +46,7 @@ fn the_first_start_waits_with_a_reason_and_restarts_do_not() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (2, &Rollout::Done));
 
-    // The database is gone, and a copy of `web` must move.
+    // The database fails. Then a node is lost, so a copy of `web` must move to the other node.
     cluster.report(db, TaskState::Failed, 0, "exit code 1");
     cluster.mark_lost(2);
     cluster.advance(6_000);

@@ -1,5 +1,5 @@
-//! A replicated state without Raft, network or real clocks, for tests of services. It applies the commands of the tests, and those that the
-//! plan proposes.
+//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies the commands that the tests
+//! send and the commands that the leader's plan proposes.
 
 use disco_core::logic::{
     clock::ClusterClock,
@@ -143,7 +143,8 @@ impl Cluster {
         self.apply(Command::TaskSeen { node, tasks: vec![seen] });
     }
 
-    /// Carries out the orders of all nodes that are not lost: wanted tasks run, unless their program is `broken`, and other tasks end.
+    /// Simulates the nodes that are not lost. They report wanted tasks as running and all other tasks as ended. A wanted task whose program
+    /// is called `broken` is reported as failing.
     pub fn run_orders(&mut self) {
         let here = |t: &&TaskRecord| self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost);
         let tasks: Vec<TaskRecord> = self.state.tasks.values().filter(here).cloned().collect();
@@ -158,7 +159,7 @@ impl Cluster {
         }
     }
 
-    /// The leader's clock follows the newest entry again, as after `ClockSetBack`.
+    /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does after `ClockSetBack`.
     pub fn forget_clock(&mut self) {
         self.clock = ClusterClock::new(self.index, self.state.stamp_ms, self.now.mono);
     }
@@ -186,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// A new leader begins, whose clock is ahead by `ahead_ms`.
+    /// Simulates a change of the leader. The new leader's clock is ahead by `ahead_ms`.
     pub fn change_leader(&mut self, ahead_ms: u64) {
         self.now.wall += ahead_ms;
         self.observed = Observed::new(self.now.mono);

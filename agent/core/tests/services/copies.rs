@@ -1,4 +1,4 @@
-//! Tests copies of volumes: when they are made, where they are, and how a copy takes the place of a lost volume.
+//! Tests backup copies of volumes: when they are made, where they are stored, and how a lost volume is restored from a copy.
 
 use crate::{
     cluster::Cluster,
@@ -37,7 +37,7 @@ fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
     cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
 }
 
-/// Completes the copies that the plan begins now. Returns the names of their volumes.
+/// Reports success for all copies that the plan wants to make now. Returns the names of the copied volumes.
 pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
@@ -48,7 +48,7 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     names
 }
 
-/// The hours of the day in UTC at which copies are made, within the next days.
+/// Lets `days` pass. Returns the hour of the day (UTC) of each copy that was made in that time.
 fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
     let mut hours = Vec::new();
     for _ in 0..days * 24 * 60 {
@@ -64,7 +64,7 @@ fn every(every_ms: Option<u64>) -> Cluster {
     declared(Backups { volumes: [("data".into(), Backup { every_ms, ..NIGHTLY.clone() })].into(), ..Backups::default() }, "volume data")
 }
 
-/// cluster.js has these options, and `disco plan` shows them under `subject`.
+/// A cluster whose cluster.js declares these backup options. Also checks that `disco plan` lists the change under the heading `subject`.
 pub fn declared(backups: Backups, subject: &str) -> Cluster {
     let mut cluster = with_db();
     let project = Project::FIRST;
@@ -106,7 +106,8 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
 fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
     assert_eq!(hours_of_copies(&mut with_db(), 2), [3, 3]);
     assert_eq!(hours_of_copies(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
-    // Summer time begins or ends on the first Saturday of 1970, the third day.
+    // In the second rule, daylight saving time begins on the third simulated day (the first Saturday of 1970). In the third rule, it ends
+    // on that day.
     for (rule, hours) in [("JST-9", [18; 4]), ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]), ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2])] {
         let mut cluster = with_db();
         assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "n2 has no volume");
@@ -297,7 +298,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")), (Some(NodeId(3)), vec!["3:a".into()]));
 
-    // The lost node returns. Its data stays, however long it takes until a person deletes it.
+    // The lost node returns. The old volume's data stays on that node until a user deletes it, without a time limit.
     bring_back(&mut cluster, 1);
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["3:a"]);

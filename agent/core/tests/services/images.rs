@@ -1,4 +1,4 @@
-//! Tests the rules for images that people push: what a name stands for, what managers keep, and which nodes have an image.
+//! Tests the rules for images that users push: how names are normalized, which images the managers keep, and which nodes have an image.
 
 use crate::cluster::Cluster;
 use disco_core::logic::state::Outcome;
@@ -98,7 +98,7 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     cluster.apply(modules(Some(NEW)));
     assert_eq!(kept(&cluster), [OLD, NEW], "the person may return to the earlier modules");
     for _ in 0..MODULE_SETS_KEPT {
-        // Each of these is a new version, because the one before it differs.
+        // Alternate between two sets of modules, because a set creates a new version only if it differs from the previous set.
         cluster.apply(modules(None));
         cluster.apply(modules(Some(NEW)));
     }

@@ -1,4 +1,4 @@
-//! Tests which connections each node must carry, according to the state.
+//! Tests the table of links that the state computes for each node. The table says which connections between services the node forwards.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{
@@ -11,7 +11,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// `db` runs on one node, and `web` calls it from all three.
+/// A cluster of three nodes. `db` runs on one node. `web` runs on all three and has a link to `db`.
 fn linked() -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.set("db", spec("a", 1));
@@ -22,7 +22,7 @@ fn linked() -> Cluster {
     cluster
 }
 
-/// The task of `db` reports what it does, and at which ports it listens.
+/// Reports the state of the task of `db`, and the ports on which the task listens.
 fn db_reports(cluster: &mut Cluster, state: TaskState, ports: &[u16]) {
     let number = TaskNumber(1);
     let seen = TaskSeen { state, pid: 1, listening: Some(ports.to_vec()), ..TaskSeen::pending(number) };

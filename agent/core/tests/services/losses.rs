@@ -1,4 +1,4 @@
-//! Tests `on_loss`: when the cluster goes on with the copies of a lost node's volumes, and when it must not.
+//! Tests the option `on_loss`: when the cluster restores the volumes of a lost node from their backup copies, and when it must not do so.
 
 use crate::{
     cluster::Cluster,
@@ -19,7 +19,7 @@ use disco_core::{
 
 const AFTER_MS: u64 = 60_000;
 
-/// Declares `db` with the volumes `data` and `more`. `times`: their `on_loss.restore`.
+/// Declares the service `db` with the volumes `data` and `more`. `times` has the value of `on_loss.restore` for each of the two volumes.
 fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), format!("{times:?}"))].into()));
     let version = cluster.state.script_of(&Project::FIRST).expect("it has modules").version;
@@ -32,7 +32,7 @@ fn declare(cluster: &mut Cluster, times: [Option<u64>; 2]) {
     cluster.settle();
 }
 
-/// `db` has run on n1, which is lost now. n2 has the copies.
+/// A cluster in which `db` ran on n1, and n1 is now lost. n2 has the copies of both volumes.
 fn lost(times: [Option<u64>; 2]) -> Cluster {
     let mut cluster = Cluster::new(3);
     declare(&mut cluster, times);
@@ -45,7 +45,7 @@ fn lost(times: [Option<u64>; 2]) -> Cluster {
     cluster
 }
 
-/// Lets the time pass. Returns the numbers of the volumes that are arriving then.
+/// Lets `ms` pass. Returns the numbers of the new volumes that are then being filled from copies.
 fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
     cluster.advance(ms);
     cluster.plan();

@@ -1,4 +1,5 @@
-//! Tests `disco volume move`: no task writes after the last copy, and a move that fails leaves the volumes where they are.
+//! Tests `disco volume move`. No task may write to a volume after the move has made its last copy of the volume. A move that fails must
+//! leave the volumes on their old node.
 
 use crate::{
     cluster::Cluster,
@@ -28,7 +29,8 @@ fn nodes(cluster: &Cluster) -> Vec<u64> {
     cluster.state.volumes().map(|(_, volume)| volume.node.0).collect()
 }
 
-/// `data` moves to n2, and its service has stopped. The new volume has the number 2, and the repository 3.
+/// A cluster in which the volume `data` is moving to n2, and its service has stopped. The new volume has the number 2, and the move's
+/// repository has the number 3.
 fn stopped() -> Cluster {
     let mut cluster = with_db();
     move_to(&mut cluster, 2);
@@ -50,7 +52,7 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     cluster.settle();
     let place = Command::TaskPlace { service: "db".into(), version: cluster.service("db").version, node: NodeId(1) };
     assert!(matches!(cluster.apply(place), Outcome::Refused { .. }));
-    // The first of these is a late answer, which must not count.
+    // The step `Early` is already complete. So the first report in this list arrives too late, and the state must ignore it.
     for step in [Early, Last, Last, Fill, Fill] {
         assert_eq!((nodes(&cluster), cluster.plan(), cluster.state.tasks.len()), (vec![1, 1], vec![], 0));
         done(&mut cluster, step);

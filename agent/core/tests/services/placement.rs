@@ -1,4 +1,4 @@
-//! Tests on which node a task is placed, and the reason that people see if no node is suitable.
+//! Tests on which node a task is placed, and the reason that users see if no node is suitable.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{
@@ -134,7 +134,7 @@ fn a_drain_does_not_end_a_task_that_has_no_other_place() {
         let task = cluster.state.tasks_of("web").find(|task| task.node == NodeId(2)).expect("it stays").number;
         let expected = format!("node n2 is draining, but task web.{} has no other place: no node has 600 MiB free", task.0);
         assert!(cluster.unplaced()["web"][0].starts_with(&expected), "{:?}", cluster.unplaced());
-        // The task also stays if its program fails at the moment.
+        // The task also stays on the draining node while its program is failing.
         cluster.report(task, TaskState::Starting, 1, "exit code 1");
         assert_eq!(cluster.plan(), []);
         cluster.add(3);

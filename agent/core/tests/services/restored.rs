@@ -19,7 +19,8 @@ use disco_core::{
 
 const NEW: NodeId = NodeId(11);
 
-/// A new cluster of one node, which waits for a second one. `db` had a volume with a copy in a bucket, and `job` had finished.
+/// A cluster that was restored from a backup. It has one ready node and waits for a second node. In the old cluster, `db` had a volume with
+/// a copy in a bucket, and `job` had finished.
 fn restored() -> Cluster {
     let bucket = Bucket { path: "b".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() };
     let mut old = declared(Backups { bucket: Some(bucket), ..Backups::default() }, "copies of volumes");
@@ -72,7 +73,8 @@ fn the_copies_of_the_old_cluster_are_only_read() {
     cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));
     assert_eq!(folders(&cluster), ["b/0000000000000001/data.2", "b/0000000000000002/data.4"]);
 
-    // No record stays that the cluster could never delete.
+    // Removing the volume must also remove the records of its data and its copies. They belong to the old cluster, so the new cluster could
+    // never delete them.
     let mut cluster = restored();
     cluster.apply(Command::Volume(Remove { name: "data".into(), used: true }));
     assert_eq!((folders(&cluster).len(), cluster.state.given_up_volumes().count()), (0, 0));

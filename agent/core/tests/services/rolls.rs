@@ -10,7 +10,7 @@ use disco_core::model::{
     task::TaskState,
 };
 
-/// Three nodes that run version `old` of a service with three copies.
+/// A cluster of three nodes in which the service `web` is completely rolled out with the spec `old`.
 fn running(old: ServiceSpec) -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.set("web", old);
@@ -111,7 +111,7 @@ fn a_fixed_port_is_freed_before_the_new_copy_takes_it() {
 
 #[test]
 fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() {
-    // How many copies run at least during the update.
+    // `fewest` is the smallest number of copies that run at any time during the update.
     for (copies, udp, fewest) in [(1, false, 1), (2, false, 2), (3, false, 2), (1, true, 0)] {
         let on_port = |program: &str| {
             let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
@@ -285,7 +285,7 @@ fn a_first_version_that_fails_is_restarted_without_end() {
     assert_eq!(cluster.service("web").roll, Rollout::Done, "the roll-out is done once the tasks run");
 }
 
-/// An update with a deadline of ten seconds, for whose copies no node has room.
+/// A cluster with a blocked update: no node has enough memory for the new copies. The update has a deadline of ten seconds.
 fn waiting_for_room() -> Cluster {
     let mut cluster = running(ServiceSpec { memory: Some(600 << 20), ..spec("a", 3) });
     let mut new = spec("b", 3);

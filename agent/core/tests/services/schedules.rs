@@ -1,4 +1,4 @@
-//! Tests when services with a schedule run, also after a change of the leader, with a wrong clock, and on a lost node.
+//! Tests when services with a schedule run. The tests include a change of the leader, a wrong clock, and a lost node.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::{
@@ -30,7 +30,7 @@ fn cluster(nodes: u64, spec: ServiceSpec) -> Cluster {
     cluster
 }
 
-/// Plans until nothing more is proposed, and returns the numbers of the tasks that were begun.
+/// Runs the leader's plan until it proposes nothing more. Returns the numbers of the new tasks.
 fn plan(cluster: &mut Cluster) -> Vec<u64> {
     let before = cluster.state.last_task;
     while !cluster.plan().is_empty() {}
@@ -118,7 +118,7 @@ fn a_clock_that_was_ahead_repeats_no_run_and_loses_none() {
     for ahead in [5 * MINUTE, 300 * 24 * 60 * MINUTE] {
         let mut cluster = cluster(1, scheduled("*/10 * * * *", false));
         cluster.advance(8 * MINUTE);
-        // The clocks show a wrong time, at which a run is due.
+        // The clock jumps ahead to a wrong time. According to that time, a run is due.
         cluster.now.wall += ahead;
         cluster.apply(Command::StateCheck);
         assert_eq!(plan(&mut cluster), [1]);

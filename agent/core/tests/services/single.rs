@@ -1,4 +1,5 @@
-//! Tests the services that `disco run` makes: each has one task, which runs beside the tasks of another service and never runs twice.
+//! Tests the temporary services that `disco run` derives from a declared service. Each has one task, which runs in addition to the tasks of
+//! the declared service. This task must never be started a second time.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{

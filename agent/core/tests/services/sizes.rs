@@ -1,4 +1,4 @@
-//! Tests what a change of a volume's `size` does to its tasks.
+//! Tests how a change of a volume's `size` affects the tasks that use the volume.
 
 use crate::{
     cluster::Cluster,
@@ -9,7 +9,7 @@ use disco_core::{
     model::{backup::Backups, command::Command, ids::NodeId, project::Project, script::Declaration, task::TaskNumber},
 };
 
-/// Declares the present services again, with this size of `data`. Returns what `disco plan` has shown.
+/// Declares the existing services again, with this size for the volume `data`. Returns the changes that `disco plan` would have shown.
 fn declare(cluster: &mut Cluster, size: Option<u64>) -> Vec<String> {
     cluster.apply(Command::ModulesPut([("cluster.js".to_owned(), String::new())].into()));
     let version = cluster.state.script_of(&Project::FIRST).expect("it has modules").version;

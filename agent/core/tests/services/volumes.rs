@@ -1,4 +1,5 @@
-//! Tests services with volumes: where their tasks run, when they must wait, and that only a person gives up data.
+//! Tests services with volumes: where their tasks run, and when the tasks must wait. Also tests that data is removed only at a user's
+//! request.
 
 use crate::cluster::{Cluster, spec};
 use crate::copies::complete;
@@ -20,7 +21,7 @@ use disco_core::{
     },
 };
 
-/// One copy of a program in a container. Names that begin with `/` are folders of the node.
+/// The spec of a container service with one copy and these volumes. Names that begin with `/` are folders of the node.
 pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
     let source = |name: &str| if name.starts_with('/') { MountSource::Node(name.into()) } else { MountSource::Volume(name.into()) };
     let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false };
@@ -81,7 +82,7 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["1:b"]);
 
-    // The service gets another name.
+    // Rename the service from `db` to `base`.
     cluster.apply(Command::ServiceRemove("db".into()));
     cluster.set("base", with("b", &["data"]));
     let ends = "tasks of a removed service have not ended yet on the nodes with enough room; its volume data is on n1";
@@ -157,7 +158,7 @@ fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
     let mut cluster = with_db();
     let volumes = |cluster: &Cluster| cluster.state.orders_of(NodeId(1)).into_iter().map(|order| order.volumes).collect::<Vec<_>>();
     assert_eq!(volumes(&cluster), [[1]]);
-    // The newest version has no volume. But it does not run, and the version before it does.
+    // The newest version has no volume, but it fails to start. So the previous version keeps running and still uses the volume.
     cluster.set("db", spec("broken", 1));
     cluster.settle();
     assert!(matches!(cluster.service("db").roll, Rollout::Stopped(_)) && cluster.tasks("db") == ["1:a"]);
@@ -192,7 +193,8 @@ fn a_service_with_a_volume_has_one_copy_and_its_data_is_recorded() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (1, &Rollout::Done));
 
-    // Several copies use a folder of the node on purpose. A single copy is bound to it.
+    // A service with several copies uses the same folder on several nodes on purpose, so the folder is not recorded as a volume. With a
+    // single copy, the folder is recorded and binds the service to its node.
     cluster.set("files", ServiceSpec { replicas: Replicas::Count(3), ..with("a", &["/mnt"]) });
     cluster.settle();
     assert_eq!((cluster.spread("files"), cluster.state.volume("/mnt")), (vec![1, 1, 1], None));
@@ -223,7 +225,7 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     cluster.settle();
     assert_eq!((cluster.tasks("db"), cluster.state.next_images_of(NodeId(1))), (vec!["1:b".into()], vec![]));
 
-    // A service that is down already does not wait.
+    // If the old task is failing anyway, the update stops it without waiting for the new image.
     cluster.set("db", with("a", &["data"]));
     let seen = TaskSeen { state: TaskState::Starting, restarts: 3, ..TaskSeen::pending(TaskNumber(2)) };
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
@@ -281,7 +283,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
 
-    // The service has an empty volume now. The person wants the old one.
+    // The service has got a new, empty volume. The user now wants the old volume back.
     let why = "there is another volume data, which would be given up".to_owned();
     assert_eq!(change(&mut cluster, restore(1, false)), Outcome::Refused { code: "taken", why });
     assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);

@@ -1,8 +1,11 @@
-//! A simulated certificate authority. It is slow, refuses some requests, forgets some orders, and limits the number of certificates.
-//! Leaders end in the middle of orders.
+//! A simulated certificate authority. It is slow, refuses some requests, forgets some orders, and limits the number of certificates. In
+//! addition, leaders may crash while an order is in progress.
 //!
-//! Real authorities count each certificate that they issue, even if no client fetches it, and refuse a name for a week when there were too
-//! many. So each issued certificate must reach the cluster, and the cluster must not ask too often.
+//! Real authorities count each certificate that they issue, even if no client fetches it. If there were too many for one name, they refuse
+//! that name for a week. So the cluster must fetch each issued certificate, and must not order too often.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     clock::wall,
@@ -29,18 +32,18 @@ use disco_core::{
 };
 use std::collections::BTreeMap;
 
-/// The public names of services. A history is short, and so are the lives of its certificates.
+/// The services that are public, and their domain names. Their certificates are valid only for `LIFE_MS`, because a history is short.
 const NAMES: [(&str, &str); 2] = [("web", "web.example"), ("db", "db.example")];
 const LIFE_MS: u64 = 15_000;
-/// When the faults have ended, certificates live longer than the history.
+/// The lifetime of certificates that are issued after the faults have ended. It is longer than any history.
 const LONG_LIFE_MS: u64 = 1_000 * 24 * 3_600_000;
-/// A certificate that must be renewed within this time would disturb a cluster at rest.
+/// If a certificate must be renewed within this time, the cluster does not count as at rest, because the renewal will change its state.
 const RENEWED_SOON_MS: u64 = 45_000;
 /// Much shorter than in production.
 pub const ORDER_WAITS_MS: [u64; 5] = [500, 1_000, 2_000, 3_000, 4_000];
 
 pub struct Authority {
-    /// The authority draws from its own random numbers, so that it does not change the other events of old seeds.
+    /// The authority has its own random number generator, so that it does not change the other events that existing seeds produce.
     rng: Rng,
     orders: BTreeMap<String, Order>,
     numbers: u64,
@@ -49,7 +52,7 @@ pub struct Authority {
 struct Order {
     name: String,
     key: SecretValue,
-    /// The machine whose node has begun it.
+    /// The machine whose node created the order.
     host: usize,
     is_ready: bool,
     /// When the certificate was issued.
@@ -77,7 +80,7 @@ pub fn declare(declaration: &mut Declaration) {
     }
 }
 
-/// Applies a command as a mutant does that forgets certificates.
+/// A mutant: applies a command, and then forgets which certificates were issued.
 pub fn apply_and_forget_certificates(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
     let outcome = state.apply(index, term, proposal);
     let records = state.certificates.iter_mut().flat_map(|certificates| certificates.by_name.values_mut());
@@ -89,7 +92,7 @@ pub fn apply_and_forget_certificates(state: &mut State, index: u64, term: u64, p
 }
 
 impl World {
-    /// The node asks the authority. The request arrives even if the node ends meanwhile.
+    /// Sends a node's request to the authority. The request arrives even if the node's process ends meanwhile.
     pub fn certify(&mut self, host: usize, life: u64, id: u64, call: CertificateCall) {
         let most_ms = if self.authority.rng.chance(100) { 3_000 } else { 100 };
         let arrives = self.now + self.authority.rng.between(1, most_ms);
@@ -199,7 +202,7 @@ impl World {
         self.counts.add(Count::CertificatesIssued);
         let name = self.authority.orders[url].name.clone();
         let others = || self.authority.orders.iter().filter(|(other, order)| *other != url && order.name == name);
-        // After the loss of a majority, the cluster may not know its last orders.
+        // Skip this check after the loss of a majority, because the cluster may have lost the records of its last orders.
         if self.recovering.is_none() {
             let lost = others().find(|(_, order)| order.issued_at.is_some() && !order.was_fetched);
             assert!(
@@ -208,7 +211,7 @@ impl World {
                 lost.map(|(url, _)| url)
             );
         }
-        // Clocks that are or were wrong change how long the cluster waits.
+        // Check the rate only if all clocks were always right, because a wrong clock changes how long the cluster waits.
         let recently = |order: &Order| order.issued_at.is_some_and(|at| at + LIFE_MS / 10 * 8 > self.now);
         let recent = others().filter(|(_, order)| recently(order)).count();
         let is_exact = self.machines.iter().all(|machine| machine.skews.iter().all(|(_, skew)| *skew == 0) && machine.skew_ms == 0);
@@ -217,12 +220,13 @@ impl World {
         self.authority.orders.get_mut(url).expect("the caller found it").issued_at = Some(now);
     }
 
-    /// A public name without a certificate that lives long enough.
+    /// Describes a public name that has no certificate, or whose certificate must be renewed soon. `None` if there is no such name.
     pub fn missing_names(&self, state: &State, cluster_ms: u64) -> Option<String> {
         let url = Authority::address().url;
         let is_fine = |name: &str, record: &CertificateRecord| {
             let lives = record.issued.as_ref().is_some_and(|issued| renewal_ms(name, issued) > cluster_ms + RENEWED_SOON_MS);
-            // An authority that forgot its orders may have used up what the cluster allows for a week.
+            // Also accept a name for which the cluster has reached its own weekly limit of certificates. This can happen if the authority
+            // has forgotten orders.
             record.order.is_none() && (lives || !record.may_issue(&url, cluster_ms + RENEWED_SOON_MS))
         };
         let missing = state.public_hosts().into_iter().find(|name| !state.certificate(name).is_some_and(|record| is_fine(name, record)))?;

@@ -1,7 +1,9 @@
 //! Simulated gRPC calls. Each call has a request and an answer. Both may be lost, and a request may also arrive twice.
 //!
-//! This file also handles answers in the same way as the daemon: a follower that gets `AskLeader` forwards the request to the leader, a
-//! joining node asks the next seed, and a report tries the next manager of its list.
+//! This file also reacts to answers as the daemon does. A follower whose replica answers `AskLeader` forwards the request to the leader. A
+//! joining node that gets no answer asks the next seed. A node whose report gets no answer tries the next manager.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     certificate_status::CertificateFiles,
@@ -28,7 +30,7 @@ const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 
-/// The token as the replica gets it from the driver, which has checked that the client has the secret.
+/// Returns the token in the form in which the driver passes it to the replica, after checking that the client has the secret.
 pub fn shown(secret: &str) -> ShownToken {
     ShownToken::new(secret, token::key_of(secret))
 }
@@ -44,13 +46,13 @@ pub enum Caller {
     Client(usize),
     /// The administrator of the workload.
     Admin,
-    /// A scripted play (`plays.rs`), or the simulated person who repairs the cluster at the end of a history.
+    /// A scripted scenario (`plays.rs`), or the simulated user who repairs the cluster at the end of a history.
     Stage,
     /// A hook of the script, which ran in this term.
     Script {
         term: u64,
     },
-    /// A person who runs `disco plan` or `disco eval`.
+    /// A user who runs `disco plan` or `disco eval`.
     Onlooker,
     /// A joining node with a token that expired long ago.
     TooLate,
@@ -86,14 +88,14 @@ pub enum Caller {
     },
 }
 
-/// A report that tries the managers of a list, one after the other.
+/// A report in progress. The node sends it to one manager after the other until a manager answers.
 #[derive(Clone)]
 pub struct Reporting {
     host: usize,
     life: u64,
     report: Report,
     left: Vec<ManagerAddress>,
-    /// The nodes that must prove that they are managers.
+    /// Nodes that may have become managers. They get the report only if they prove that they are managers.
     others: Vec<ManagerAddress>,
     /// The managers that were asked. The last one has not answered yet.
     asked: Vec<ManagerAddress>,
@@ -124,7 +126,7 @@ impl Caller {
 }
 
 impl World {
-    /// Makes one attempt. The caller gets an answer, or `None` after `timeout` at the latest.
+    /// Makes one attempt at a call. The caller gets an answer, or `None` after `timeout` at the latest.
     pub fn call(&mut self, caller: Caller, to: Option<usize>, principal: Principal, body: Rc<Body>, timeout: u64) -> u64 {
         let call = self.id();
         let from = caller.endpoint();
@@ -161,7 +163,7 @@ impl World {
         call
     }
 
-    /// A person sends a request to this machine, or to the leader if `host` is `None`. The simulation runs on until the call ends.
+    /// Sends a user's request to the machine `host`, or to the leader if `host` is `None`. Runs the simulation until the call ends.
     pub fn ask(&mut self, host: Option<usize>, request: Request, patience_ms: u64) -> Option<Answer> {
         let to = host.or_else(|| self.leader());
         self.heard = None;
@@ -239,8 +241,8 @@ impl World {
             panic!("violation: n{host} answered ticket {} twice, or without a request: {answer:?}", ticket.0);
         };
         if let (Answer::AskLeader { address, .. }, Body::Ask(request)) = (&answer, &*asked.body) {
-            // Forward a request only once: if two nodes each assume that the other one leads, they would forward it for ever. Reports are
-            // not forwarded, because the reporting node asks the leader itself.
+            // Forward a request only once. Otherwise two nodes that each consider the other the leader would forward it forever. Reports
+            // are never forwarded, because the reporting node asks the leader itself.
             if !asked.forwarded && !matches!(request, Request::Report(_)) {
                 self.counts.add(Count::Forwarded);
                 let to = self.host_at(address);
@@ -307,7 +309,7 @@ impl World {
         }
         let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == Supported::NONE);
         if self.mutant == Some(Mutant::ForgottenVote) && is_starting {
-            // The answers of the other voters would make up for the forgotten vote.
+            // The mutant skips the wait for the other voters, because their answers would hide the effect of the forgotten vote.
             let input = Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });
             self.at(self.now, Event::Tell { host, life: Some(life), input });
         }
@@ -405,7 +407,7 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 
-    /// The managers to which the DNS name in each machine's disco.toml leads.
+    /// The managers to which the DNS name in each machine's disco.toml resolves.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
         managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()
@@ -415,7 +417,8 @@ impl World {
 
     pub fn try_join(&mut self, host: usize) {
         if self.machines[host].instance.is_none() {
-            // If a person started the machine, DNS keeps its seeds up to date. A launched machine has only the seeds from its launch.
+            // A machine that a user started gets current seeds from DNS. A machine that the cluster launched has only the seeds from its
+            // launch.
             let addresses = self.hosts().into_iter().map(|host| self.machines[host].present_address().clone());
             self.machines[host].identity.seeds = addresses.map(ManagerAddress::unknown).collect();
         } else if self.network.has_moved {

@@ -1,8 +1,11 @@
 //! Simulated certificates: which machines trust each other while one CA replaces another.
 //!
 //! This is a simplified version of the daemon's `Trust`. A machine stores the CAs that it trusts, and never returns to an earlier set.
-//! Servers show the certificate that the cluster's state asks for, and callers show their newest one. Machines that do not trust each other
-//! exchange no messages. So if a CA change leaves a node behind, the cluster does not come to rest.
+//! During a CA change, a machine may have certificates from both CAs. As a server, it presents the certificate that the cluster's state
+//! prescribes. As a client, it presents its newest certificate. Machines that do not trust each other exchange no messages. So if a node
+//! misses a CA change, the cluster does not come to rest, and the test fails.
+//!
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
 use crate::{
     counts::Count,
@@ -79,7 +82,7 @@ impl World {
         strangers || caller.trusts(server.shown()) && server.trusts(caller.presented())
     }
 
-    /// Takes over the CAs in an `Effect::Changed`.
+    /// Stores the CAs from an `Effect::Changed` on the machine.
     pub fn learn_authorities(&mut self, host: usize, authorities: &Authorities) {
         let files = &mut self.machines[host].certificate_files;
         // Leave out the list of administrators, because another driver uses it.
@@ -146,8 +149,8 @@ impl World {
         let Some(replica) = self.replica(host) else { return };
         let Some(rotation) = &replica.state().rotation else { return };
         let Some(keyring) = &self.machines[host].disk.keyring else { return };
-        // Only the new CA's keys are checked. A node that became a member late got the keyring of that time, perhaps without the old CA's
-        // keys.
+        // Check only the new CA's keys. A node that became a member during the change got the keyring of that moment, which may no longer
+        // have the old CA's keys.
         let new = if rotation.stage == Stage::Showing { &replica.state().ca } else { &rotation.ca };
         // A node that starts again replays its log from the last snapshot, so its keyring may be newer than its state.
         let holds = self.workload.can_sign(keyring, new) || self.workload.is_past(keyring, new);
@@ -194,8 +197,8 @@ impl World {
         self.workload.admin.todo.extend(ops);
     }
 
-    /// What is missing until the CA in force is the only one on every node. If a change is still in progress and all nodes are ready, this
-    /// also asks for its next stage.
+    /// Returns the reason why the nodes do not yet all use only the current CA, or `None` if they do. If a CA change is in progress and all
+    /// nodes are ready, this function also requests the next stage of the change.
     pub fn missing_certificates(&mut self, host: usize) -> Option<String> {
         let replica = self.replica(host)?;
         let state = replica.state();

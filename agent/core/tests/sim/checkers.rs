@@ -1,28 +1,30 @@
 //! Rules that must hold in every history. Checkers only observe the simulation and never change it.
 //!
-//! Every write and every read returns a log index as the key's version. So most of a key's history can be checked during the simulation: no
-//! operation may return an older version than one that was already visible when the operation began. `linear.rs` checks the rest at the
-//! end.
+//! Every write and every read returns a log index as the key's version. So most consistency checks can run during the simulation: no
+//! operation may return an older version than one that was already visible when the operation began. `linear.rs` runs the remaining checks
+//! at the end.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{linear::Linear, logs::Logs, machines::Machines, projects::ReplayedState};
 use disco_core::model::ids::MemberId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The number of states that are kept for comparison. Members that are further behind are compared at a later index.
+/// The number of states that are kept for comparison. A member that lags further behind is compared later, when it has caught up.
 const STATES_KEPT: usize = 48;
 
 #[derive(Default)]
 pub struct Checkers {
     /// The leader of each term.
     leaders: BTreeMap<u64, MemberId>,
-    /// Encoded states by log index, and the member that first had each.
+    /// Encoded states by log index, each with the first member that reached it.
     states: BTreeMap<u64, (Vec<u8>, MemberId)>,
     /// The voters, and whether the configuration is joint, by the log index from which this membership is valid.
     voters: BTreeMap<u64, (Vec<MemberId>, bool)>,
     registers: BTreeMap<String, Register>,
     /// For each joining node's credential: how many keys it may admit, and the time stamp of each admitted key.
     admitted: BTreeMap<String, (u32, BTreeMap<Vec<u8>, u64>)>,
-    /// The cluster corrected its time. This also corrects the time stamps of admissions, so they may differ from earlier replies.
+    /// True if the cluster has set its time back. That also changes the time stamps of admissions, so they may differ from earlier replies.
     pub time_went_back: bool,
     /// The machine on which each task was first started.
     tasks: BTreeMap<u64, usize>,
@@ -35,7 +37,8 @@ pub struct Checkers {
     lost: Option<Lost>,
 }
 
-/// The entries that may be lost with a majority: those after index `kept` and before index `first`, at which a survivor continues.
+/// The range of log entries that may have been lost together with a majority of the voters. It begins after index `kept` and ends before
+/// index `first`, where the surviving manager continues.
 struct Lost {
     kept: u64,
     first: u64,
@@ -72,7 +75,8 @@ impl Checkers {
         first
     }
 
-    /// Records a recovery: a survivor of a lost majority has the committed entries up to index `kept`, and continues at index `first`.
+    /// Records a recovery after the loss of a majority. The surviving manager has the committed entries up to index `kept`, and continues
+    /// at index `first`.
     pub fn recovered(&mut self, kept: u64, first: u64) {
         for register in self.registers.values_mut() {
             register.values.retain(|version, _| *version <= kept);
@@ -94,12 +98,13 @@ impl Checkers {
         self.lost.as_ref().is_some_and(|lost| lost.covers(index))
     }
 
-    /// The minimum version for an operation that began with `floor`. If that version was lost with a majority, the minimum is lower.
+    /// The minimum version that an operation may return. `floor` is the newest version that was visible when the operation began. If that
+    /// version was lost with a majority, the minimum is the newest version that survived.
     fn floor(&self, key: &str, floor: u64) -> u64 {
         if self.is_lost(floor) { self.registers.get(key).map_or(0, |register| register.kept) } else { floor }
     }
 
-    /// Records that the only task of a service of `disco run` starts.
+    /// Records the start of a task of a service that `disco run` has made, and checks that the service never has a second task.
     pub fn runs_single(&mut self, service: &str, task: u64) {
         let first = *self.singles.entry(service.to_owned()).or_insert(task);
         assert!(first == task, "violation: tasks {first} and {task} run for {service}, which may have only one");
@@ -110,7 +115,8 @@ impl Checkers {
         assert!(first == host, "violation: task {task} was started on n{first} and on n{host}");
     }
 
-    /// Checks the key to which scripts write their term: `index` is the log index of its newest write.
+    /// Checks that a script's write took effect in the term in which the script ran. Scripts write their term to a key. `value` is that
+    /// key's value, and `index` is the log index of the write.
     pub fn fenced(&self, index: u64, value: &[u8]) {
         if self.is_lost(index) {
             return;
@@ -144,17 +150,17 @@ impl Checkers {
         changed
     }
 
-    /// The newest membership that any member has applied: the log index from which it counts, its voters, and whether it is joint.
+    /// The newest membership that any member has applied: the log index from which it is valid, its voters, and whether it is joint.
     pub fn newest_voters(&self) -> Option<(u64, &[MemberId], bool)> {
         self.voters.last_key_value().map(|(at, (voters, joint))| (*at, voters.as_slice(), *joint))
     }
 
-    /// The newest sets of voters. There are several, because the leader may not have applied the last one yet.
+    /// The three newest sets of voters. The newest set alone is not enough, because the leader may not have applied it yet.
     pub fn latest_voters(&self) -> impl Iterator<Item = &[MemberId]> {
         self.voters.values().rev().take(3).map(|(voters, _)| voters.as_slice())
     }
 
-    /// The minimum version that an operation on `key` may return if it begins now. `writes`: the value, if it is a write.
+    /// Records that an operation on `key` begins, and returns the minimum version that it may return. For a write, `writes` is the value.
     pub fn begin(&mut self, key: &str, writes: Option<&[u8]>) -> u64 {
         let register = self.registers.entry(key.into()).or_default();
         if let Some(value) = writes {
@@ -198,8 +204,8 @@ impl Checkers {
         }
     }
 
-    /// A stale read may return an old value, but only a value that a client wrote. Managers from before a recovery may still return lost
-    /// versions, which are not compared with others.
+    /// Checks a stale read. It may return an old value, but only a value that a client wrote. A manager that has missed a recovery may
+    /// still return versions that the recovery lost. These versions are not compared with other results.
     pub fn stale_read(&mut self, key: &str, value: Option<&[u8]>, version: u64) {
         let lost = self.is_lost(version);
         let register = self.registers.get_mut(key).expect("a read begins before it ends");

@@ -1,6 +1,8 @@
 //! Simulated clients. Each has one request at a time. It repeats the request with the same id until it gets an answer or gives up.
 //!
 //! The linearizability checker (`linear.rs`) checks the history of their requests and answers.
+//!
+//! A *history* is one run of the simulator, or the record of all requests and answers in that run.
 
 use crate::{
     calls::Caller,
@@ -19,7 +21,7 @@ use disco_core::model::{
 use std::rc::Rc;
 
 pub const TRIES_MAX: u32 = 12;
-/// A client repeats a write only for this long, because the cluster is certain to remember the answer for this time.
+/// A client repeats a write for at most this long, because the cluster is certain to remember its first answer during this time.
 const REPEATED_MS_MAX: u64 = ANSWERS_KEPT_MS / 2;
 /// Keys that are written again and again. The last one is sometimes deleted.
 const REGISTERS: [&str; 3] = ["r0", "r1", "r2"];
@@ -114,7 +116,8 @@ impl World {
     fn was_carried_out(&self, pending: &Pending) -> bool {
         let What::Write(value) = &pending.what else { return false };
         let Some(replica) = self.leader().and_then(|leader| self.replica(leader)) else { return false };
-        // Until their upgrade is finished, clusters of earlier releases remember a fixed number of clients.
+        // Return false while an upgrade from an earlier release is unfinished. Until then, the cluster remembers only a fixed number of
+        // clients, so a crowd of other clients would rightly make it forget this client.
         replica.state().allows(KIND_OF_TIME) && replica.state().kv.get(&pending.key).is_some_and(|record| record.value == *value)
     }
 
@@ -129,7 +132,7 @@ impl World {
     fn begin_request(&mut self, client: usize) {
         let dice = self.rng.below(100);
         let register = self.rng.pick(&REGISTERS).expect("not empty").to_string();
-        // Large values would fill the space for keys and values, so the same keys are written again.
+        // With large values, reuse 40 keys. Otherwise the values would exceed the size limit of the key-value store.
         let own = if self.options.value_bytes > 8 { self.workload.values % 40 } else { self.workload.values };
         let (key, what) = match dice {
             0..40 => (format!("w{own}"), self.new_value()),

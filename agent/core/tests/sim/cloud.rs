@@ -1,7 +1,9 @@
-//! A simulated provider with the faults of real ones: it is slow, sometimes does not answer, and sometimes returns old data. But a repeated
-//! launch with the same operation creates no second machine.
+//! A simulated provider with the faults of real providers: it is slow, sometimes does not answer, and sometimes returns old data. Launches
+//! are idempotent: a repeated launch with the same operation id creates no second machine.
 //!
 //! This file contains the real state of the instances, which may differ from what the nodes assume. The checkers use the real state.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::node::memory_at;
 use disco_core::model::{
@@ -31,7 +33,7 @@ pub struct Cloud {
     /// Earlier lists of instances, each with the time until which it was correct.
     past: VecDeque<(u64, Vec<InstanceSeen>)>,
     pub now: u64,
-    /// Refused launches that have not created a machine since.
+    /// The launch operations that were refused, and for which no later attempt has created a machine.
     pub refused: BTreeSet<OperationId>,
     refuses_until: u64,
     /// Machines that are missing from the provider's list, and until when.
@@ -44,8 +46,8 @@ pub enum Launch {
 }
 
 impl Cloud {
-    /// Launches a machine. The same operation always gets the same machine, even if another leader repeats the launch. `forgetful`: a
-    /// mutant, which creates a second machine for a repeated launch.
+    /// Launches a machine. The same operation always gets the same machine, even if another leader repeats the launch. `forgetful` enables
+    /// a mutant that creates a second machine for a repeated launch.
     pub fn launch(&mut self, request: &LaunchRequest, host: usize, forgetful: bool) -> Launch {
         let known = self.by_operation.get(&request.operation).filter(|_| !forgetful);
         if let Some((id, first)) = known {
@@ -53,8 +55,8 @@ impl Cloud {
             assert!(same, "violation: operation {} was repeated with another request: {first:?} then {request:?}", request.operation);
             return Launch::Known { id: id.clone(), address: self.instances[id].address.clone() };
         }
-        // After a lost majority, the cluster may use an ordinal again without knowing it. The new machine must still get its own name, and
-        // an address that is not in use.
+        // After the loss of a majority, the cluster may unknowingly reuse an `ordinal` (the sequence number of a launch). The new machine
+        // must still get a unique name and an unused address.
         let mut id = format!("i-{}", request.ordinal);
         while self.instances.contains_key(&id) {
             id.push_str("-again");
@@ -150,7 +152,7 @@ impl Cloud {
         self.instances.iter().filter(|(_, instance)| !instance.vanished).map(seen).collect()
     }
 
-    /// Instances that cost money.
+    /// The number of instances that cost money, which are all instances that are not terminated.
     pub fn active(&self) -> usize {
         self.instances.values().filter(|instance| instance.state != InstanceState::Terminated).count()
     }

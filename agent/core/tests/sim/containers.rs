@@ -1,7 +1,10 @@
-//! Images and volumes: how long it takes to fetch an image, and which machine really has which data.
+//! Simulates images and volumes: how long it takes to fetch an image, and which machine really has which data.
 //!
-//! The replicated state says where volumes should be. The checks compare this with the machines: two machines never have the same volume,
-//! two tasks of one service never write to it at the same time, and no machine with a volume ends before a person gives up the data.
+//! The replicated state says where volumes should be, and the checks compare that with the machines. Two machines must never have the same
+//! volume. Two tasks of one service must never write to a volume at the same time. A machine with a volume must not be terminated before a
+//! user has given up the volume (`disco volume rm`).
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{
     counts::Count,
@@ -31,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const VOLUMES: [&str; 3] = ["data", "more", "/mnt"];
 const QUICK_MS: (u64, u64) = (1, 400);
 const SLOW_MS: (u64, u64) = (1_000, 25_000);
-/// How long it takes at most until a command that the leader has planned is in the log.
+/// The maximum time between the leader's decision for a command and the command's entry in the log.
 const PLANNED_WITHIN_MS: u64 = 200;
 const CUT_OFF_AFTER_MS: u64 = 30_000;
 
@@ -39,7 +42,8 @@ const CUT_OFF_AFTER_MS: u64 = 30_000;
 #[derive(Default)]
 pub struct Stock {
     images: BTreeSet<String>,
-    /// The images of each task that the daemon has not forgotten yet: its own, and those of later versions. Other images are deleted.
+    /// The images that tasks still need: each task's own image and the images of later versions of its service. A task needs them until the
+    /// daemon forgets the task. All other images are deleted.
     needed: BTreeSet<(TaskNumber, String)>,
     /// The numbers of the volumes that were ever used here.
     volumes: BTreeSet<u64>,
@@ -53,19 +57,19 @@ pub struct Volumes {
     /// The service of each placed task, and the numbers of its volumes.
     users: BTreeMap<TaskNumber, (String, Vec<u64>)>,
     given_up: BTreeSet<u64>,
-    /// The volumes that people want to replace with copies.
+    /// The volumes that users want to replace with copies.
     replaced_by_copies: BTreeSet<u64>,
     pub restores: Restores,
-    /// How often a process has begun to use each volume. This number stands for the volume's data.
+    /// How often a process has begun to use each volume. The simulation has no real data, so this counter represents the volume's content.
     writers: BTreeMap<u64, u64>,
-    /// The data that moves have given to new volumes. See `World::data_of`.
+    /// The content that each new volume has received from a move. See `World::data_of`.
     arrived: BTreeMap<u64, String>,
     /// The time stamp of the newest declaration.
     declared_ms: u64,
     /// The running tasks with volumes that the plan has stopped for an update, each with the new image.
     replaced: BTreeMap<TaskNumber, String>,
-    /// The checks begin again after entries were missed, for example because they were lost with a majority. Of the volumes up to this
-    /// number, only those in `kept` still exist.
+    /// The checks start afresh after they have missed log entries, for example because the entries were lost with a majority. `begin` is
+    /// the highest volume number at that moment. Of the volumes up to this number, only those in `kept` still exist.
     begin: u64,
     kept: BTreeSet<u64>,
 }
@@ -81,12 +85,13 @@ impl Volumes {
         self.restores = Restores::default();
     }
 
-    /// Checks an entry by the states before and after it. `asked`: a person or a script requested it.
+    /// Checks a log entry. `before` has the numbers of the volumes before the entry, and `after` is the state after it. `asked` is true if
+    /// a user or a script requested the command.
     pub fn changed(&mut self, before: &BTreeSet<u64>, after: &State, command: &Command, asked: bool) {
         let left = numbers(after);
         self.restores.changed(after, command, &left);
         for number in before.difference(&left) {
-            // A volume that comes back takes the place of the present one.
+            // A volume may disappear only for these reasons. `Restore` is among them, because the restored volume replaces the current one.
             let may = match command {
                 Command::Volume(VolumeChange::Remove { .. } | VolumeChange::Restore { replace: true, .. }) => asked,
                 Command::Volume(VolumeChange::Filled(_)) => self.replaced_by_copies.contains(number) || self.restores.has_replaced(*number),
@@ -99,7 +104,8 @@ impl Volumes {
                 _ => false,
             };
             assert!(may, "violation: volume {number} is given up by {command:?}");
-            // The data may be newer than its copy, so its machine must stay until a person deletes it.
+            // A volume that was replaced from a copy does not count as given up. Its data may be newer than the copy, so its machine must
+            // stay until a user deletes the data.
             if !matches!(command, Command::Volume(VolumeChange::Filled(_))) {
                 self.given_up.insert(*number);
             }
@@ -130,7 +136,8 @@ impl Volumes {
         {
             let spec = &after.services[service].specs[version];
             let volumes: Vec<u64> = spec.data().filter_map(|name| after.volume(name)).map(|volume| volume.number).collect();
-            // The leader may have planned this task before the declaration, when both services still shared the volume.
+            // Skip the check just after a declaration. The leader may have planned this task before the declaration, when this service and
+            // another service were still allowed to share the volume.
             if after.stamp_ms > self.declared_ms + PLANNED_WITHIN_MS {
                 self.check_others(after, service, &volumes);
             }
@@ -171,12 +178,12 @@ impl Volumes {
     }
 }
 
-/// The image for which an update stops this running task. `None`: the task stops for another reason, or its successor may run elsewhere.
-/// `state`: the state after the plan has stopped the task.
+/// If an update stops this running task, returns the new image that the task's node must already have. `None`: the task stops for another
+/// reason, or its replacement may run on another node. `state` is the state after the leader has stopped the task.
 fn new_image(state: &State, number: TaskNumber) -> Option<String> {
     let task = state.tasks.get(&number).filter(|task| task.seen.state == TaskState::Running)?;
     let others = state.tasks_of(&task.service).filter(|other| other.wanted && other.seen.state == TaskState::Running).count();
-    // The service has too many copies: this one has no successor.
+    // The task stops because the service has too many copies, so it gets no replacement.
     if state.services.get(&task.service).is_some_and(|service| others >= state.desired(service) as usize) {
         return None;
     }
@@ -211,7 +218,7 @@ fn event(version: Option<u64>, news: ImageNews) -> TaskEvent {
 impl World {
     // ---- images
 
-    /// The files from beside cluster.js that a task gets. They are small, so the machine has them at once.
+    /// Fetches a task's local files, which come from the folder of cluster.js. They are small, so they arrive at once.
     pub fn fetch_files(&mut self, host: usize, number: TaskNumber, files: Vec<Image>) {
         if self.mutant != Some(Mutant::FilesForgotten) {
             let stock = &mut self.machines[host].runtime.stock;
@@ -220,7 +227,8 @@ impl World {
         }
     }
 
-    /// `version`: the image is for this next version of the task's service, and not for the task itself.
+    /// Starts the download of an image. If `version` is set, the image is for that future version of the task's service, and not for the
+    /// task.
     pub fn fetch(&mut self, host: usize, life: u64, number: TaskNumber, image: Image, version: Option<u64>) {
         let stock = &mut self.machines[host].runtime.stock;
         stock.needed.insert((number, image.name.clone()));
@@ -239,7 +247,7 @@ impl World {
         self.at(self.now + takes, Event::Task { host, step: TaskStep::Fetched(life, number, image.name, version) });
     }
 
-    /// An image has arrived, or the registry did not send it.
+    /// Ends the download of an image, with success or with an error of the registry. Returns the event for the daemon.
     pub fn fetched(&mut self, host: usize, life: u64, number: TaskNumber, image: String, version: Option<u64>) -> Option<TaskEvent> {
         // The daemon has ended meanwhile, so its download has ended, too.
         if life != self.machines[host].life || !self.is_up(host) {
@@ -264,7 +272,8 @@ impl World {
         stock.images.retain(|image| stock.needed.iter().any(|(_, needed)| needed == image));
     }
 
-    /// An update must not stop a service with a volume before the new image is there: the service would be down for the whole download.
+    /// Checks that an update stops a task with a volume only after the node has the new image. Otherwise the service would be down during
+    /// the whole download.
     pub fn check_next_image(&self, host: usize, number: TaskNumber) {
         let Some(image) = self.checkers.machines.volumes.image_before_stop(number) else { return };
         let is_there = self.machines[host].runtime.stock.images.contains(image);
@@ -280,7 +289,7 @@ impl World {
 
     // ---- volumes
 
-    /// A task's process begins to use its volumes.
+    /// Records that a task's process begins to use its volumes, and checks that it may do so.
     pub fn open_volumes(&mut self, host: usize, order: &TaskOrder) {
         assert!(!order.volumes.contains(&0), "violation: task {} uses a volume that has no record", order.number.0);
         let runtime = &mut self.machines[host].runtime;
@@ -301,7 +310,7 @@ impl World {
             assert!(places.len() == 1, "violation: volume {number} is on several machines: {places:?}");
         }
         self.counts.add_many(Count::VolumesUsed, order.volumes.len() as u64);
-        // Few random changes come while a volume is in use, so people also move volumes just then.
+        // Sometimes request a move right now. The other random changes rarely happen while a volume is in use, so they would not test this.
         let name = order.spec.data().next().filter(|_| !self.workload.patient && self.options.whim_every_ms > 0 && self.rng.chance(400));
         if let Some(name) = name {
             let node = self.machines[self.rng.below(self.machines.len() as u64) as usize].identity.node;
@@ -309,7 +318,8 @@ impl World {
         }
     }
 
-    /// The leader lets a node delete the data of a given-up volume. The request may get lost. Returns whether the data is deleted.
+    /// Simulates the leader's request that a node delete the data of a given-up volume. The request may get lost. Returns whether the data
+    /// was deleted.
     pub fn delete_volume(&mut self, to: Option<usize>, number: u64) -> bool {
         let Some(host) = to.filter(|host| self.is_up(*host) && self.rng.chance(800)) else { return false };
         let state = self.checkers.machines.state();
@@ -322,13 +332,13 @@ impl World {
         true
     }
 
-    /// The leader lets two nodes copy a volume. The answer may come from a node that has failed, or not at all.
+    /// Simulates the leader's order to copy a volume between two nodes. The copy may fail at random, and fails if one of the nodes is down.
     pub fn copy_volume(&mut self, host: usize, life: u64, order: CopyOrder) {
         let is_up = |world: &World, (node, address): &(NodeId, String)| {
             world.host_at(address).is_some_and(|host| world.machines[host].identity.node == *node && world.is_up(host))
         };
         let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
-        // Services wait for a move, so it must end when the faults have ended.
+        // Once the faults have ended, the steps of a move no longer fail at random, because services wait until the move is complete.
         let luck = if self.workload.patient && order.step.is_some() { 9 } else { self.rng.below(10) };
         let is_ending = self.options.on_loss && self.workload.patient;
         let outcome = match (luck, &order.fill_from) {
@@ -359,12 +369,14 @@ impl World {
         self.later((1, if order.step.is_some() { 500 } else { 3_000 }), Event::Tell { host, life: Some(life), input });
     }
 
-    /// What a copy of the volume has now. If a process uses the volume, the copy lacks its later writes.
+    /// The content that a copy of the volume would have now. If a process is using the volume, the copy misses its later writes. The result
+    /// is then a marker that never equals the volume's content.
     fn data_of(&self, volume: u64) -> String {
         if self.writers_of(volume).is_empty() { self.checkers.machines.volumes.data_at_rest(volume) } else { "f".repeat(64) }
     }
 
-    /// A person wants to continue with a new copy of a volume, and tries again if the cluster does not know yet that the copy is complete.
+    /// Simulates a user who restores a volume from its new copy. The user sends the request several times, because the cluster may not know
+    /// yet that the copy is complete.
     fn go_on_with_copy(&mut self, repository: u64, volume: u64) {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
         let name = state.volume_by_number(volume).map(|(name, _)| name.to_owned());
@@ -375,8 +387,8 @@ impl World {
         }
     }
 
-    /// Random changes of the volumes, as a person makes them. Some people do not wait until the data of a removed volume is deleted. Empty
-    /// if there are no volumes yet, and sometimes otherwise.
+    /// Returns random changes of the volumes, as a user would make them. Some users delete the data of a removed volume at once. The result
+    /// is empty if there are no volumes yet, and sometimes by chance.
     pub fn change_volumes(&mut self) -> Vec<VolumeChange> {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return Vec::new() };
         check_tasks_have_their_volumes(state);
@@ -389,7 +401,7 @@ impl World {
         if !self.options.containers || (given_up.is_empty() && kept.is_empty()) || self.rng.chance(300) {
             return Vec::new();
         }
-        // Most other changes end a move, and some moves must get to their end.
+        // Usually change nothing during a move. Most other changes would cancel the move, and some moves must complete.
         if is_moving && self.rng.chance(850) {
             return Vec::new();
         }
@@ -399,7 +411,7 @@ impl World {
         let sure = self.rng.chance(500);
         if self.rng.chance(500) {
             return match (self.rng.pick(&copies).cloned(), self.rng.pick(&nodes).copied(), self.rng.pick(&kept).cloned()) {
-                // Few histories have copies, so those that have some use them often.
+                // Few histories have copies of volumes. So if there is a copy, restore from it with a high probability.
                 (Some((repository, name)), Some(node), _) if self.rng.chance(800) => {
                     vec![VolumeChange::FromCopy { name, node, repository, import: repository, at_ms: None }]
                 }
@@ -420,17 +432,19 @@ impl World {
         }
     }
 
-    /// Called when a machine ends or its node leaves the cluster, but not for faults.
+    /// Checks that a user has given up all volumes on this machine. Called when the cluster terminates a machine or removes its node, but
+    /// not when a simulated fault destroys the machine.
     pub fn check_data_is_given_up(&self, host: usize, what: &str) {
         let is_given_up = |number: &&u64| self.checkers.machines.volumes.is_given_up(**number);
         let kept: Vec<&u64> = self.machines[host].runtime.stock.volumes.iter().filter(|number| !is_given_up(number)).collect();
         assert!(kept.is_empty(), "violation: n{host} {what}, although no person gave up its volumes {kept:?}");
     }
 
-    /// A person gives up the volumes of machines that are gone for good. The plan then replaces these machines, if a provider made them.
+    /// Simulates a user who gives up the volumes of machines that are lost permanently. The leader then replaces these machines, if a
+    /// provider made them.
     ///
-    /// After the loss of a majority, a survivor may know none of the managers that remain, so its node stays lost although its machine
-    /// runs.
+    /// A running machine may count as permanently lost too. After the loss of a majority, its node may know none of the remaining managers,
+    /// so the node can never reach the cluster again.
     pub fn give_up_lost_data(&mut self) {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
         check_tasks_have_their_volumes(state);
@@ -457,9 +471,9 @@ impl World {
         self.workload.admin.todo.extend(todo);
     }
 
-    /// The cluster refused to become smaller, because of volumes. The person then leaves it as large as it is.
+    /// Called when the cluster has refused to shrink because its machines have volumes. The user then accepts the cluster's current size.
     pub fn keep_machines(&mut self) {
-        // A later request to scale decides, once the cluster has answered it.
+        // If another request to scale is queued, that request determines the size.
         if self.workload.admin.todo.iter().any(|op| matches!(op, Op::Command(Command::Scale(_)))) {
             return;
         }

@@ -1,4 +1,4 @@
-//! Counts how often each event happened, because a simulation in which a fault never happens does not test this fault.
+//! Counts how often each kind of event happened. The counts show whether the simulation has really tested each kind of fault.
 
 macro_rules! counts {
     ($($name:ident $text:literal),* $(,)?) => {

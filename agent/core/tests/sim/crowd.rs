@@ -1,7 +1,9 @@
 //! Hundreds of clients that write once each, as a shell loop around `disco kv set` does.
 //!
-//! They write between two attempts of another client to send the same write. If the cluster forgot that client because of the many others,
-//! it would carry out its write twice.
+//! The crowd writes while another client waits to retry a write. The cluster remembers only a limited number of clients. If the crowd made
+//! it forget the waiting client, the cluster would carry out that client's write twice.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{
     calls::Caller,
@@ -16,9 +18,9 @@ use disco_core::model::{
 };
 use std::rc::Rc;
 
-/// More than `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before kind 6.
+/// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before kind 6.
 const CROWD: u64 = 300;
-/// Long enough for all answers, but shorter than the time for which the waiting client repeats its write.
+/// The time that the crowd gets. It is long enough for all answers, but ends before the waiting client stops retrying.
 const TAKES_MS: u64 = 1_500;
 const FIRST_OF_CROWD: u64 = 1 << 32;
 const KEY: &str = "crowd";

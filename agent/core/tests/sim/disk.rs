@@ -1,8 +1,10 @@
-//! A simulated disk: what a machine keeps when its process dies. It contains the keyring file and the store, which applies each `Batch` as
-//! `model/io.rs` describes.
+//! A simulated disk: the data that a machine keeps when its process dies. The disk contains the keyring file and the store. The store
+//! applies each `Batch` as `model/io.rs` describes.
 //!
 //! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may be durable
 //! although this was not reported to the process yet.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::mutants::Mutant;
 use disco_core::model::io::{Batch, Keyring, LogRecord, Restored, Seat};
@@ -34,7 +36,7 @@ impl Disk {
         Disk { mutant, ..Disk::default() }
     }
 
-    /// Adds a batch. True if it is the only one, so that writing it begins now.
+    /// Queues a batch. Returns true if no other batch is queued, which means that writing this batch begins now.
     pub fn push(&mut self, number: u64, batch: Batch) -> bool {
         self.queue.push_back((number, batch));
         self.queue.len() == 1
@@ -68,7 +70,7 @@ impl Disk {
             Tail::Synced => {
                 self.finish();
             }
-            // The store finds a partly written batch by its checksum, and ignores it.
+            // A partly written batch is normally just lost, because the real store detects it by its checksum and ignores it.
             Tail::Torn if self.mutant == Some(Mutant::TornWriteSpoilsMore) => self.spoil(),
             Tail::Torn | Tail::Lost => {}
         }

@@ -1,4 +1,6 @@
 //! The simulated daemon around a replica: passes inputs to the replica and carries out its effects.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     calls::Caller,
@@ -80,7 +82,7 @@ impl World {
                 if let (Some(snapshot), Some(running)) = (&batch.snapshot, self.machines[host].running())
                     && snapshot.reset_log
                 {
-                    // This log never contained the entries that the snapshot replaces, so skip them.
+                    // This node's log never contained the entries that the snapshot covers, so the checkers must skip them.
                     running.watched_applied = running.watched_applied.max(snapshot.index);
                 }
                 self.sees_batch(host, &batch);
@@ -438,8 +440,8 @@ impl World {
         }
     }
 
-    /// Passes the entries that were applied since the last call to the checkers, as the disk contains them. (The disk never had the entries
-    /// that a snapshot replaced.)
+    /// Reads the entries that were applied since the last call from the disk, and passes them to the checkers. Entries that the node got
+    /// only as part of a snapshot are not on its disk and are skipped.
     fn see_entries(&mut self, host: usize) {
         let mut new = Vec::new();
         let machine = &self.machines[host];
@@ -479,7 +481,7 @@ impl World {
         self.replica(host)?.consensus()
     }
 
-    /// The machine whose node considers itself the leader. If there are two, the one with the higher term.
+    /// The machine whose node considers itself the leader. If several nodes do, returns the machine with the highest term.
     pub fn leader(&self) -> Option<usize> {
         let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(Consensus::term);
         let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));

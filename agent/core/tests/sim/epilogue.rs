@@ -1,7 +1,11 @@
-//! The end of a history: one event happens in a cluster at rest, so the exact result of the event is known.
+//! The last phase of a history, called its *ending*. A single event happens in a cluster that is at rest, so the exact result of the event
+//! can be predicted.
 //!
-//! Histories with many faults test that the cluster does nothing wrong. Only a cluster without faults can test that it does nothing
-//! unnecessary.
+//! The phase with many faults tests that the cluster does nothing wrong. The ending also tests that the cluster does nothing unnecessary,
+//! which can be checked only while there are no other faults.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -17,9 +21,9 @@ use disco_core::model::{
     task::TaskNumber,
 };
 
-/// Below `min_nodes`, all tasks must stop or pause within this time.
+/// If the cluster has fewer than `min_nodes` nodes, all tasks must stop or pause within this time.
 const HELD_WITHIN_MS: u64 = 20_000;
-/// How long a daemon is absent: too short for its node to count as lost.
+/// How long a daemon is stopped. The time is too short for its node to count as lost.
 const AWAY_MS: u64 = 1_000;
 
 /// The running tasks of each machine, with their process ids.
@@ -42,8 +46,8 @@ enum Ending {
 
 impl Ending {
     fn draw(world: &mut World) -> Ending {
-        // If an update is blocked, the result of an ending cannot be predicted. A new leader has a different clock and may decide that the
-        // update has timed out. The update may also replace tasks that the ending has stopped.
+        // Some endings need a cluster without blocked updates, because their result cannot be predicted otherwise. A new leader has a
+        // different clock and may decide that the update has timed out. The update may also replace tasks that the ending has stopped.
         let calm = world.options.services && world.workload.blocked == 0;
         if world.options.ending_is_loss {
             return Ending::MajorityLost;
@@ -98,7 +102,8 @@ pub fn play_in(world: &mut World) {
 
 /// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and no task may move to another node.
 fn an_agent_is_away(world: &mut World) {
-    // Skip this ending if there is a surplus machine. That machine is the leader's, and a change of the leader would end it.
+    // Skip this ending if there is a surplus machine. A surplus machine that still exists at this point is the leader's machine, and the
+    // cluster would terminate it after a change of the leader.
     if world.leader().and_then(|leader| world.replica(leader)).is_none_or(|r| r.state().nodes.len() != world.workload.target as usize) {
         return;
     }
@@ -114,7 +119,8 @@ fn an_agent_is_away(world: &mut World) {
     world.counts.add(Count::AgentsAway);
 }
 
-/// Lets a new node join. The node gets missing copies, and the services that run on every node, but no existing task may move to it.
+/// Lets a new node join. The new node gets the copies that had no room before, and the services that run on every node. No existing task
+/// may move to the new node.
 fn a_node_comes(world: &mut World) {
     let (before, count) = (placement(world), world.workload.target + 1);
     world.note(51, count.into(), || "a person asks for one more node".into());

@@ -1,4 +1,7 @@
 //! The faults of a history: decides what fails and when, and how it recovers.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -11,7 +14,7 @@ use disco_core::model::{ids::MemberId, instance::InstanceState, io::Input, servi
 pub enum Fault {
     Partition,
     Heal,
-    /// A machine cannot be called for a while, but it can call others.
+    /// For a while, a machine accepts no incoming connections, but can still connect to other machines.
     Hide,
     /// One machine or all machines get new addresses.
     Move,
@@ -25,7 +28,7 @@ pub enum Fault {
     OldDisk,
     /// A second machine starts with a copy of a machine's disk.
     DoubledDisk,
-    /// The process on an instance ends, and only the leader starts it again.
+    /// The process on an instance ends. No local watchdog restarts it, so the leader must restart the instance.
     Die,
     /// An instance is lost, with its disk.
     Vanish,
@@ -50,7 +53,7 @@ impl World {
         self.is_up(host) && self.machines[host].paused_until == FOR_EVER
     }
 
-    /// Checks that the leader restarts a process that hangs, long before it would replace the machine.
+    /// Checks that the leader restarts a process that hangs. This must happen long before the leader would replace the machine.
     pub fn watch_hanging(&mut self) {
         if self.leader().is_none() {
             return;
@@ -140,7 +143,8 @@ impl World {
                 self.counts.add(Count::Pauses);
                 let (low, high) = self.options.pause_ms;
                 let until = self.now + self.rng.between(low, high);
-                // Never shorten an earlier pause: the events that wait for its end would be handled after newer ones.
+                // Never shorten an earlier pause. Otherwise the events that wait for the old end of the pause would be handled after newer
+                // events.
                 let machine = &mut self.machines[victim];
                 machine.paused_until = machine.paused_until.max(until);
             }
@@ -232,14 +236,14 @@ impl World {
             };
             (0..self.machines.len()).any(|host| at(&host))
         };
-        // A member may not have applied the end of a joint configuration yet. Such a member still needs the old voters.
+        // Each voter must have applied the newest membership. A member that is still in a joint configuration also needs the old voters.
         let settled = |member: &MemberId| {
             let seats = |host: &usize| self.consensus(*host).is_some_and(|consensus| consensus.member() == *member);
             let host = (0..self.machines.len()).find(seats);
             host.and_then(|host| self.replica(host)).is_some_and(|replica| replica.applied() >= since)
         };
-        // While no node leads, the logs may contain a membership change that is not applied yet and leaves one of these members as the
-        // only voter.
+        // While no node leads, assume that a membership change is in progress. The logs may contain a change that is not applied yet and
+        // that makes one of these members the only voter.
         let changing = self.leader().and_then(|leader| self.consensus(leader)).is_none_or(|group| group.membership().pending);
         voters.len() >= 3 && !joint && !changing && voters.iter().all(|member| seated(member) && settled(member))
     }
@@ -267,7 +271,7 @@ impl World {
         }
     }
 
-    /// Ends all faults. The leader then starts the machines that can be started; if no node leads, a person does so (`start_all`).
+    /// Ends all faults. The leader then restarts the stopped machines. If no node leads, the simulated user restarts them (`start_all`).
     pub fn heal(&mut self) {
         self.options.heal();
         self.end_copy();
@@ -286,7 +290,7 @@ impl World {
         let idle: Vec<usize> =
             self.hosts().into_iter().filter(|host| !self.is_up(*host) && self.machines[*host].instance.is_none()).collect();
         idle.into_iter().for_each(|host| self.boot_later(host));
-        // Some upgrades stay unfinished: a cluster with two builds must come to rest, too.
+        // Do not always upgrade the remaining machines, because a cluster with two different builds must also come to rest.
         if self.options.older_build && self.rng.chance(700) {
             self.hosts().into_iter().for_each(|host| self.upgrade(host));
         }

@@ -1,5 +1,7 @@
-//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit, and the same seed must pass without the
-//! mutant.
+//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit. The seed that reveals the mutant must pass
+//! without the mutant.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     mutants::Mutant,

@@ -1,4 +1,7 @@
-//! Guests: machines that join with a token that a person created, and join requests without a machine. Some of them report false data.
+//! Simulates *guests*, which join with a token that a user has created. A guest is either a real machine, or only a join request that has
+//! no machine behind it. Some guests report false data about themselves.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     calls::{Caller, shown},
@@ -28,7 +31,7 @@ pub enum Lie {
     Memory,
     /// A label that its token does not allow.
     Label,
-    /// The instance of another node.
+    /// The node claims to run on the instance of another node.
     Instance,
 }
 
@@ -43,7 +46,7 @@ pub struct Guests {
 #[derive(Clone, Copy)]
 enum Guest {
     Node(Option<Lie>),
-    /// Join requests without a machine, each with its own key. The value is their number.
+    /// Join requests that have no machine behind them, each with its own key. The value says how many requests there are.
     JoinsWithoutMachine(u32),
 }
 
@@ -52,7 +55,7 @@ impl Guests {
         Guests { nodes_left: options.outsiders, ghosts_left: options.ghosts, awaited: VecDeque::new() }
     }
 
-    /// Removes the oldest of these guests, because the administrator gave up the request for their token.
+    /// Removes the oldest waiting guest, because the administrator has stopped retrying the request for that guest's token.
     pub fn given_up(&mut self) {
         self.awaited.pop_front();
     }
@@ -99,7 +102,7 @@ impl World {
         }
     }
 
-    /// A mutant: after each join, ends the newest machine with a request that no person made.
+    /// A mutant: after each join, terminates the newest machine, although no user has asked for that.
     pub fn ends_the_newest_machine(&mut self) {
         let Some(id) = self.machines.iter().rev().find(|machine| !machine.gone).and_then(|machine| machine.instance.clone()) else {
             return;

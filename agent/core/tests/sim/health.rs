@@ -1,7 +1,10 @@
-//! Health checks: programs that need time until they work, and some that stop working while they run.
+//! Simulates health checks. Programs need some time after their start before they work, and some programs stop working while they run.
 //!
-//! The cluster knows only the results of the checks. The simulation knows when a program really worked. So it can check that no service
-//! starts before the service that it waits for has worked, and that no update stops a copy before its replacement works.
+//! The cluster knows only the results of the health checks, but the simulation knows when a program really worked. So the simulation can
+//! verify two rules. A service must not start before the service that it waits for has worked. An update must not stop a copy before the
+//! copy's replacement works.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::Count,
@@ -24,42 +27,42 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The services that are checked. The first one waits for the second one.
+/// The services that have health checks. In some histories, the first service waits for the second.
 const CHECKED: [&str; 2] = ["web", "db"];
-/// Time until a program works: usually, and sometimes.
+/// The time that a program needs before it works. Most starts are quick, and some are slow.
 const QUICK_MS: (u64, u64) = (10, 500);
 const SLOW_MS: (u64, u64) = (1_000, 3_000);
 /// Longer than the slowest start.
 const GRACE_MS: u64 = 8_000;
 
-/// A running program that is checked.
+/// A running program that has a health check.
 pub struct Patient {
     pid: u32,
     limits: HealthLimits,
     works_from: u64,
-    /// It no longer works, until it is started again.
+    /// True if the program has stopped working. Only a restart repairs it.
     is_stuck: bool,
     /// Whether a check has passed, and whether the last one has failed.
     passed: bool,
     fails: bool,
 }
 
-/// What really happened, for the checks.
+/// The facts against which the simulation verifies the cluster's decisions.
 #[derive(Default)]
 pub struct Truth {
     /// All tasks that have ever worked, and their services.
     tasks: BTreeSet<TaskNumber>,
     services: BTreeSet<String>,
-    /// Since which time stamp the state says that a task runs.
+    /// For each running task: the time stamp at which the state recorded that the task runs.
     runs_since: BTreeMap<TaskNumber, u64>,
-    /// The number of copies that each service should have, by the time stamp since which it is so.
+    /// For each service: the desired number of copies over time. The key is the time stamp of each change.
     desired: BTreeMap<String, BTreeMap<u64, usize>>,
 }
 
-/// A plan may be based on a state that is older than its commands by this much.
+/// The maximum age of the state on which the leader based a command, measured when the command is applied.
 const PLAN_IS_LATE_MS: u64 = 5_000;
 
-/// Lets some declared services have checks, and one wait for another.
+/// Adds health checks to the services in `CHECKED`. If `waits` is set, also makes the first service wait for the second.
 pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant>) {
     for name in CHECKED {
         if let Some(spec) = declaration.services.get_mut(name) {
@@ -70,7 +73,7 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
     if !waits {
         return;
     }
-    // Give every node room for the awaited service. Otherwise the waiting service might keep an earlier version for ever.
+    // Let the awaited service fit on every node. Otherwise it might never run, and the waiting service could never be updated.
     let awaited = declaration.services.get_mut(CHECKED[1]).filter(|spec| spec.replicas != Replicas::Count(0));
     let Some(awaited) = awaited else { return };
     awaited.labels.clear();
@@ -83,7 +86,8 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
 }
 
 impl Truth {
-    /// Checks a command against the state before the command. `asked`: a person or a script requested the command, and not the plan.
+    /// Checks a command against the state before the command. `asked` is true if a user or a script requested the command, and false if the
+    /// leader's plan proposed it.
     pub fn check(&mut self, state: &State, command: &Command, asked: bool) {
         for service in state.services.values() {
             let (numbers, desired) = (self.desired.entry(service.name.clone()).or_default(), state.desired(service) as usize);
@@ -115,13 +119,15 @@ impl Truth {
         }
     }
 
-    /// If old and new copies have room side by side, an update with `start_first` must not stop a copy before its replacement works.
+    /// Checks that an update with `start_first` does not stop a copy before its replacement works. The rule applies only if there is room
+    /// for both copies at the same time.
     fn check_stop(&self, state: &State, number: TaskNumber) {
         let Some(task) = state.tasks.get(&number).filter(|task| task.wanted && task.seen.state == TaskState::Running) else { return };
         let Some(service) = state.services.get(&task.service) else { return };
         let is_update = service.roll == Rollout::InProgress && task.version != service.version;
         let start_first = service.spec().update.start_first && service.spec().may_overlap();
-        // The plan may have a reason that has passed meanwhile: the task did not run, or its node was lost. A node that leaves is a reason, too.
+        // The leader may have had another reason to stop the task: the task was not running a moment ago, its node was lost a moment ago,
+        // or its node is leaving. Skip the check in these cases.
         let is_old = |since_ms: u64| since_ms + PLAN_IS_LATE_MS < state.stamp_ms;
         let node =
             state.nodes.get(&task.node).filter(|node| node.state == NodeState::Ready && !state.is_leaving(node) && is_old(node.since_ms));
@@ -132,7 +138,7 @@ impl Truth {
         if !is_update || !start_first || !is_steady || !has_room || service.spec().replicas == Replicas::EveryNode {
             return;
         }
-        // A new copy counts if it has ever worked: if it has ended since, that is not the fault of the update.
+        // Count a new copy if it has ever worked. If it has failed since, the update is not to blame.
         let counts = |other: &&TaskRecord| other.version != service.version || self.tasks.contains(&other.number);
         let others = state.tasks_of(&service.name).filter(|other| other.number != number && other.wanted);
         let left = others.filter(|other| service.spec().health.is_none() || counts(other)).count();
@@ -145,7 +151,8 @@ impl Truth {
 }
 
 impl World {
-    /// A task's process has started. Returns what the runtime says about its checks.
+    /// Starts the health checks of a task whose process has just started. Returns the limits that the runtime reports, or `None` if it does
+    /// not check the task.
     pub fn begins_to_check(&mut self, host: usize, number: TaskNumber, pid: u32, spec: &ServiceSpec) -> Option<HealthLimits> {
         let plan = HealthPlan::of(spec.health.as_ref(), None)?;
         let (low, high) = if self.rng.chance(200) { SLOW_MS } else { QUICK_MS };
@@ -161,8 +168,8 @@ impl World {
         Some(plan.limits).filter(|_| self.mutant != Some(Mutant::NotChecked))
     }
 
-    /// What the runtime says about the checks of a running task to a daemon that has started again: the limits, and whether a check has
-    /// passed.
+    /// Returns what the runtime reports about a running task's health checks after the daemon has restarted: the limits, and whether a
+    /// check has passed.
     pub fn found_checks(&self, host: usize, number: TaskNumber) -> (Option<HealthLimits>, bool) {
         self.machines[host].runtime.patients.get(&number).map_or((None, true), |patient| (Some(patient.limits), patient.passed))
     }
@@ -170,7 +177,7 @@ impl World {
     pub fn check_health(&mut self, host: usize, number: TaskNumber, pid: u32) {
         let (now, patient_world, trouble) = (self.now, self.workload.patient, self.options.task_trouble);
         let (gets_stuck, hiccup) = (!patient_world && self.rng.chance(trouble / 8), !patient_world && self.rng.chance(trouble));
-        // The checks rest while the daemon does not run, and while the task is paused.
+        // No health checks run while the daemon is down or the task is paused.
         let rests = !self.is_up(host) || self.machines[host].runtime.paused.contains(&number);
         let Some(patient) = self.machines[host].runtime.patients.get_mut(&number).filter(|patient| patient.pid == pid) else { return };
         let mut result = None;

@@ -1,5 +1,6 @@
-//! Runs one history. In the first phase, any fault may happen, and the cluster must do nothing wrong (safety). In the second phase, there
-//! are no faults, and the cluster must come to rest (liveness).
+//! Runs one *history*: a complete simulation with one seed. In the first phase, any fault may happen, and the cluster must do nothing wrong
+//! (safety). In the second phase, there are no faults, and the cluster must come to rest (liveness). The cluster is *at rest* when it has
+//! reached the desired state and nothing changes any more.
 
 use crate::{
     containers::machines_with_data,
@@ -19,10 +20,10 @@ use disco_core::{
 
 /// How long the cluster may take to come to rest after all faults have ended.
 const SETTLE_MAX_MS: u64 = 90_000;
-/// If no node leads for this long, a person starts all stopped machines.
+/// If no node leads for this long, a user starts all stopped machines.
 const LEADERLESS_MS: u64 = 8_000;
 pub const LOOK_EVERY_MS: u64 = 250;
-/// Once the cluster has come to rest, late changes must end within this time.
+/// Once the cluster has come to rest, any delayed changes must be complete within this time.
 const REST_WITHIN_MS: u64 = 20_000;
 
 pub struct Outcome {
@@ -41,7 +42,7 @@ pub fn play_in(world: &mut World) {
         world.look_who_leads();
     }
     world.heal();
-    // Until their upgrade is finished, clusters of earlier releases count refused launches for the hourly limit.
+    // Until their upgrade is finished, clusters of earlier releases count refused launches towards the hourly limit of launches.
     let refused = if world.options.older_build { world.cloud.refused.len() } else { 0 };
     let launched = (world.cloud.by_operation.len() + refused) as u32;
     let nodes = world.rng.between(1, world.options.nodes_max.into()) as u32;
@@ -56,7 +57,7 @@ pub fn play_in(world: &mut World) {
     epilogue::play_in(world);
 }
 
-/// Lets the clients finish, and checks the history of their answers.
+/// Lets the clients finish their requests, and checks that all their answers are linearizable.
 pub fn close(world: &mut World) {
     world.workload.closing = true;
     finish_clients(world);
@@ -66,12 +67,13 @@ pub fn close(world: &mut World) {
     world.counts.add_many(Count::LinearChecked, checked);
 }
 
-/// Checks that a cluster without requests changes nothing: no task moves, no election happens, and no log entry is written. Late effects of
-/// earlier events (a better node replaces a voter) must end within `REST_WITHIN_MS`.
+/// Checks that a cluster without requests changes nothing: no task moves, no election happens, and no log entry is written. Earlier events
+/// may still have delayed effects, for example that a better node replaces a voter. These effects must end within `REST_WITHIN_MS`.
 fn rest(world: &mut World) {
     world.workload.quiet = true;
     let look = |world: &mut World| {
-        // A CA change may still begin although its client no longer waits for the answer. Then this change must be completed first.
+        // A CA change may still begin after its client has stopped waiting for the answer. The administrator must then complete that change
+        // before the check can begin.
         if !world.workload.admin_is_idle() || !world.workload.clients_are_idle() {
             return None;
         }
@@ -172,7 +174,8 @@ impl World {
         if let Some(node) = state.nodes.values().find(|node| node.state != NodeState::Ready) {
             return Some(format!("node {} is {}: {}", node.id, node.state.as_str(), node.reason));
         }
-        // Nodes that a person started count as wanted nodes, so fewer machines are launched. But such nodes never replace a machine.
+        // Nodes that a user started by hand count towards the wanted number, so the cluster launches fewer machines. But the cluster never
+        // terminates a launched machine because such a node has joined.
         let launched = state.nodes.values().filter(|node| state.instance_of(node.id).is_some()).count();
         let by_hand = state.nodes.len() - launched;
         // Machines with volumes stay, even if there are more of them than wanted.
@@ -184,14 +187,14 @@ impl World {
         let able = state.nodes.values().filter(|node| node.admitted == Role::Manager && !self.is_hidden(node.id)).count();
         let odd = if able % 2 == 1 { able } else { able.saturating_sub(1) };
         let wanted = odd.min(self.workload.managers as usize);
-        // The cluster launches no machine in place of one that cannot be called.
+        // The cluster launches no replacement for a machine that accepts no connections, so there may be fewer managers than wanted.
         let least = (self.workload.managers.min(desired) as usize).saturating_sub(hidden);
         if able < least {
             return Some(format!("{able} nodes may vote, {least} are wanted"));
         }
         let group = replica.consensus().expect("a leader has a seat").membership();
         let learners = able.min(self.workload.managers as usize) - wanted;
-        // A learner that cannot be called may keep its seat, like a lost one.
+        // A learner that accepts no connections may keep its seat, as a lost learner does. So do not count it.
         let reached = group.learners.iter().filter(|member| state.node_of_member(**member).is_none_or(|node| !self.is_hidden(node.id)));
         if reached.count() != learners {
             return Some(format!("learners are {:?}, {learners} are wanted", group.learners));

@@ -1,6 +1,7 @@
-//! Volumes with `on_loss`: the leases of their tasks, and an ending in which their node is cut off or hangs.
+//! Simulates volumes with the option `on_loss`, whose tasks may run only while their node has a lease from the leader. Also has a final
+//! test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
 //!
-//! If the cluster restores a volume by itself, no process may use the old one and the new one at the same time.
+//! If the cluster automatically restores a volume on another node, the old volume and the new volume must never be in use at the same time.
 
 use crate::{
     containers::VOLUMES,
@@ -30,13 +31,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The script of the ending, and its volumes.
 const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";
 const OWN: [&str; 2] = ["rows", "files"];
-/// This leaves time for several failed attempts.
+/// The time limit for a copy or a restore. It allows for several failed attempts.
 const DONE_WITHIN_MS: u64 = 300_000;
 
 /// A machine's lease, as its runner knows it.
 #[derive(Clone, Copy, Default)]
 pub struct RunnersLease {
-    /// In the world's time.
+    /// When the lease began, in the simulation's exact time.
     since: Option<u64>,
     drift_ppm: i64,
 }
@@ -44,14 +45,14 @@ pub struct RunnersLease {
 /// The restores of `on_loss`, according to the committed entries.
 #[derive(Default)]
 pub struct Restores {
-    /// For each new volume, the one whose place it takes.
+    /// Maps each new volume to the old volume that it replaces.
     replaces: BTreeMap<u64, u64>,
-    /// The old volumes whose place is taken.
+    /// The old volumes whose replacement is complete. No task may use them any more.
     fenced: BTreeSet<u64>,
 }
 
 impl Restores {
-    /// `present`: the numbers of the volumes after the entry.
+    /// Updates the records after a log entry. `present` has the numbers of the volumes that exist after the entry.
     pub fn changed(&mut self, after: &State, command: &Command, present: &BTreeSet<u64>) {
         for new in after.given_up_volumes() {
             let source = new.copy.as_ref().filter(|source| !source.together.is_empty());
@@ -60,7 +61,7 @@ impl Restores {
         if let Command::Volume(VolumeChange::Filled(_)) = command {
             self.fenced.extend(self.replaces.iter().filter(|(new, _)| present.contains(new)).map(|(_, old)| *old));
         }
-        // A person may bring the old volume back.
+        // A user may bring the old volume back.
         self.replaces.retain(|_, old| !(self.fenced.contains(old) && present.contains(old)));
         self.fenced.retain(|old| !present.contains(old));
     }
@@ -84,14 +85,14 @@ impl World {
         self.machines[host].runtime.lease = RunnersLease { since: Some(clock.world_at(since_ms)), drift_ppm: clock.drift_ppm };
     }
 
-    /// When the runner kills the task; `None`: it needs no lease.
+    /// The time at which the runner kills the task because its lease has expired. `None`: the task needs no lease.
     pub fn lease_end(&self, host: usize, order: &TaskOrder) -> Option<u64> {
         let RunnersLease { since, drift_ppm } = self.machines[host].runtime.lease;
         let ms = Lease::of(&order.spec)?.killed_after_ms() as i64 * 1_000_000 / (1_000_000 + drift_ppm);
         Some(since.map_or(0, |since| since + ms as u64))
     }
 
-    /// The runner kills the process if its lease is over, and otherwise looks again later.
+    /// Kills the process if its lease has expired, as the runner does. Otherwise schedules the next check.
     pub fn enforce_lease(&mut self, host: usize, number: TaskNumber, pid: u32) {
         let runtime = &self.machines[host].runtime;
         let order = runtime.records.get(&number).filter(|_| runtime.running.get(&number) == Some(&pid));
@@ -107,7 +108,8 @@ impl World {
         }
     }
 
-    /// A process begins to use its volumes.
+    /// Called when a process begins to use its volumes. Checks that none of them was replaced, and that no process still uses a volume that
+    /// one of them has replaced.
     pub fn check_one_writer(&self, order: &TaskOrder) {
         let restores = &self.checkers.machines.volumes.restores;
         let old = order.volumes.iter().find(|volume| restores.has_replaced(**volume));
@@ -139,7 +141,7 @@ impl World {
 }
 
 pub fn play_in(world: &mut World) {
-    // Earlier faults end within this time. Their end would also end the new fault.
+    // Wait until the timers of earlier network faults have fired. Each timer heals the whole network, so it would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
@@ -152,7 +154,7 @@ pub fn play_in(world: &mut World) {
     let [(holder, _)] = writers[..] else { panic!("violation: {writers:?} write to the volume of a service with one task") };
     let may_go_on = holder != leader || membership(world, leader).voters.len() > 2;
 
-    // The fault is too short to matter, ends at about the time of the restore, or lasts.
+    // Choose one of three durations: too short to matter, about as long as the wait before the restore, or until the restore is done.
     let (low, high) = *world.rng.pick(&[(100, 3_000), (12_000, 26_000), (DONE_WITHIN_MS, DONE_WITHIN_MS)]).expect("not empty");
     let lasts = low == DONE_WITHIN_MS && may_go_on;
     let end = world.now + world.rng.between(low, high).min(if lasts { u64::MAX } else { 30_000 });

@@ -1,9 +1,9 @@
 //! Checks that the history of one key is linearizable (Herlihy, Wing 1990): some order of its operations must explain all answers.
 //!
-//! The search is that of Wing and Gong, with Lowe's cache ("Testing for linearizability", 2017). In each step, it takes an operation that
-//! may come next, and compares the operation's answer with the key's value. It never visits the same set of finished operations with the
-//! same value twice. An operation without an answer may take effect at any time after it began, or never. The search first tries the order
-//! of the log indexes, so that a correct history needs no long search.
+//! The search algorithm is that of Wing and Gong, with Lowe's cache ("Testing for linearizability", 2017). In each step, the search takes
+//! an operation that may come next, and compares the operation's answer with the key's value. It never visits the same combination of
+//! finished operations and value twice. An operation without an answer may take effect at any time after it began, or never. The search
+//! first tries the order of the log indexes, so that a correct history needs no long search.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet, HashSet};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Act {
     Write(u64),
-    /// Whether the key existed, if the answer arrived.
+    /// A deletion. The value says whether the key existed, and is `None` if no answer arrived.
     Delete(Option<bool>),
     Read(Option<u64>),
 }
@@ -22,8 +22,8 @@ pub struct Operation {
     pub act: Act,
     pub began: u64,
     pub ended: Option<u64>,
-    /// The operation's place in the log according to its answer. The search tries the order of these places first, but accepts it only if
-    /// it explains all answers.
+    /// The log index in the operation's answer. The search first tries the operations in the order of these indexes, but accepts that order
+    /// only if it explains all answers.
     pub hint: u64,
 }
 
@@ -53,8 +53,8 @@ impl Linear {
         }
     }
 
-    /// A survivor of a lost majority continues alone, with this value of the key. So finished operations are dropped. Operations without an
-    /// answer are kept, because they may have taken effect already.
+    /// Restarts the history of a key after the loss of a majority. `value` is the key's value on the surviving manager, which continues
+    /// alone. Finished operations are dropped. Operations without an answer are kept, because they may have taken effect already.
     pub fn begins_again(&mut self, key: &str, id: u64, value: Option<u64>, at: u64) {
         let operations = self.keys.entry(key.into()).or_default();
         operations.retain(|_, operation| operation.ended.is_none());
@@ -71,7 +71,7 @@ impl Linear {
         let mut checked = 0;
         for (key, operations) in &self.keys {
             // Leave out operations that prove nothing: reads without an answer, and writes without an answer whose value no client read.
-            // Such writes stay if the key was deleted, because the answer to a deletion shows whether the key existed.
+            // Keep such writes if a client has deleted the key, because the answer to a deletion shows whether the key existed.
             let deleted = operations.values().any(|o| matches!(o.act, Act::Delete(_)));
             let was_read =
                 |o: &Operation| operations.values().any(|read| matches!((read.act, o.act), (Act::Read(Some(a)), Act::Write(b)) if a == b));

@@ -1,4 +1,6 @@
-//! Links between machines. They deliver Raft messages and snapshots, and report some of the losses to the sender.
+//! Simulated network links between machines. They deliver Raft messages and snapshots, and report some of the lost messages to the sender.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::Count,
@@ -80,7 +82,8 @@ impl World {
         let broken = self.rng.chance(self.options.snapshot_failed);
         let mut ok = !cut && !broken;
         if let Some(host) = target.filter(|_| !cut) {
-            // If only the last acknowledgement is lost, the snapshot has arrived, although the sender gets the report that it failed.
+            // The snapshot sometimes arrives although the sender is told that it failed. This simulates the loss of the last
+            // acknowledgement.
             if ok || self.rng.chance(300) {
                 self.at(
                     self.now + takes,

@@ -1,7 +1,8 @@
 //! The committed log, assembled from the entries that the members write to their disks.
 //!
-//! Two members must never have different entries at the same index, terms must never go back, and a script's write must be in an entry of
-//! the term in which its hook ran. This file also counts which commands a run contains.
+//! This file checks three rules. Two members must never have different entries at the same index. The terms of the entries must never
+//! decrease. A script's write must be in an entry of the term in which the script's hook ran. This file also counts the commands in the
+//! log.
 
 use crate::{
     counts::{Count, Counts},
@@ -40,7 +41,8 @@ impl Logs {
         self.ceilings.insert(0, kinds);
     }
 
-    /// Forgets the ceilings from entries between these two indexes, because these entries were lost with a majority.
+    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these entries were lost with a majority of the
+    /// voters.
     pub fn recovered(&mut self, kept: u64, first: u64) {
         self.ceilings.retain(|index, _| *index <= kept || *index >= first);
     }
@@ -66,8 +68,8 @@ impl Logs {
         }
     }
 
-    /// A member applied the entry at `index`; `bytes` is this entry on its disk. Returns the proposal in it if no other member has applied
-    /// it before. `rolls`: a service is being updated.
+    /// Records that a member has applied the entry at `index`. `bytes` is this entry on the member's disk. If this member is the first to
+    /// apply the entry, returns the proposal in the entry. `rolls` is true while a service is being updated.
     pub fn committed(&mut self, member: MemberId, index: u64, bytes: &[u8], rolls: bool, counts: &mut Counts) -> Option<Proposal> {
         counts.add(Count::EntriesCompared);
         if let Some(known) = self.committed.get(&index) {
@@ -112,7 +114,7 @@ impl Logs {
         self.committed.get(&index).map(|known| known.term)
     }
 
-    /// A script's write from a hook of `term` took effect at `index`: checks that the entry has the same term.
+    /// Checks that a script's write at `index` is in an entry of `term`, the term in which the script's hook ran.
     pub fn scripted(&self, index: u64, term: u64) {
         if let Some(entry) = self.term_at(index) {
             assert!(entry == term, "violation: a script's write of term {term} took effect in term {entry}, at index {index}");
@@ -200,7 +202,8 @@ impl<'a> Entry<'a> {
     }
 }
 
-/// The same record with the number in `field` reduced by `by`. The term is field 1 of a hard state, and field 3 of a snapshot's position.
+/// Returns a copy of a protobuf record in which the number in `field` is reduced by `by`. Used to lower the term, which is field 1 of a
+/// hard state and field 3 of a snapshot's metadata.
 pub fn lessen(record: &[u8], field: u64, by: u64) -> Option<Vec<u8>> {
     let (version, mut rest) = record.split_first()?;
     let mut lessened = vec![*version];

@@ -1,8 +1,11 @@
-//! One ending of a history: a majority of the voters is lost. The survivors must not continue by themselves. When a person asks for it, one
-//! of them continues alone, and lost managers that return learn that they were removed.
+//! One possible ending of a history (see `epilogue.rs`): a majority of the voters is lost. The surviving nodes must not continue on their
+//! own. When a user asks for a recovery, one survivor continues alone. Lost managers that return afterwards must learn that they were
+//! removed.
 //!
-//! Before the loss, clients write while some of the later survivors are cut off. So some entries exist only on the lost managers. Only
-//! these entries may be lost (`operator.rs`).
+//! Before the loss, clients write while some of the future survivors are cut off from the network. So some entries exist only on the
+//! managers that will be lost. The recovery may lose only these entries (`operator.rs` checks this).
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::Count,
@@ -22,20 +25,21 @@ use disco_core::{
     },
 };
 
-/// How long the survivors stay without a majority before a person acts. A leader among them steps down within the shorter time.
+/// How long the survivors stay without a majority before the user acts: minimum and maximum. If a survivor is the leader, it steps down
+/// before the minimum has passed.
 const SILENT_MS: (u64, u64) = (8_000, 16_000);
 const STORM_MS: (u64, u64) = (300, 6_000);
-/// The number of nodes in addition to the managers is below this value.
+/// The cluster has fewer than this many workers.
 const WORKERS_MAX: u64 = 3;
 const BACK_WITHIN_MS: u64 = 2_000;
 /// A membership change that is in progress is completed within this time.
 const CARRIED_OUT_MS: u64 = 20_000;
-/// After this time at the latest, a lost node must be able to return safely: see `is_harmless`.
+/// Within this time, it must become safe to start a lost node again: see `is_harmless`.
 const HARMLESS_WITHIN_MS: u64 = 60_000;
 /// Within this time a node that returned must learn that it was removed.
 const TOLD_WITHIN_MS: u64 = 20_000;
 const ANSWER_MS: u64 = 4_000;
-/// The client id for writes that must be refused; the number of the machine is added.
+/// The client id for writes that must be refused is this value plus the number of the machine.
 const ASKER: u64 = 2_000;
 
 /// The lost machines, and the membership as each running member knew it before the loss.
@@ -49,7 +53,8 @@ pub fn play_in(world: &mut World) {
     world.note(62, 0, || "a majority will be lost".into());
     let managers = *world.rng.pick(&[3, 3, 5]).expect("not empty");
     let nodes = if world.rng.chance(100) { 2 } else { managers + world.rng.below(WORKERS_MAX) as u32 };
-    // The survivors may not know all machines. Unknown machines exist until the cluster ends them, so allow more machines.
+    // Raise the limit of machines. The survivors may have no record of some machines, and these keep running until the cluster finds and
+    // terminates them.
     world.workload.allow(2 * nodes);
     manage(world, managers);
     world.workload.grow(nodes);
@@ -72,7 +77,7 @@ pub fn play_in(world: &mut World) {
 fn live_on(world: &mut World, loss: &Loss) {
     let back: Vec<usize> = loss.away.iter().copied().filter(|host| !world.machines[*host].gone).collect();
     if !stays_silent(world, loss) {
-        // The remaining voters have a majority, so this history has no loss. Start the stopped machines again.
+        // The remaining voters still have a majority, so there is nothing to recover. Start the stopped machines again.
         back.into_iter().for_each(|host| world.boot_later(host));
         return;
     }
@@ -89,15 +94,15 @@ fn live_on(world: &mut World, loss: &Loss) {
     come_back(world, loss, back);
 }
 
-/// A member that has never heard of the node that continues cannot find it. Then the person gives the nodes new seeds.
+/// Gives all nodes new seeds if some member has never heard of the recovered manager. That member could not find the manager otherwise.
 fn give_seeds_if_needed(world: &mut World) {
     let Some(node) = world.recovering.map(|host| world.machines[host].identity.node) else { return };
     let is_stranger = |host| world.replica(host).is_some_and(|replica| replica.applied() > 0 && !replica.state().nodes.contains_key(&node));
     world.network.has_moved |= up(world).into_iter().any(is_stranger);
 }
 
-/// Lets a survivor continue alone again, if necessary. A membership change may have been in progress when the majority was lost. The
-/// managers that returned complete this change, and the new voters may be among the lost machines.
+/// Runs a recovery if the managers that have returned lose their majority again. This can happen if a membership change was in progress at
+/// the loss. The returned managers complete that change, and the new voters may be among the machines that are still lost.
 fn recover_again_if_needed(world: &mut World) {
     world.run_until(world.now + CARRIED_OUT_MS);
     let group = newest_group(world);
@@ -107,7 +112,7 @@ fn recover_again_if_needed(world: &mut World) {
     }
 }
 
-/// Chooses so many voters that the others have no majority, and sometimes other nodes as well.
+/// Chooses the machines that will be lost: enough voters that the remaining voters have no majority, and sometimes other nodes as well.
 fn draw_victims(world: &mut World) -> Vec<usize> {
     let Some(leader) = world.leader() else { return Vec::new() };
     let group = membership(world, leader);
@@ -149,8 +154,8 @@ fn storm(world: &mut World, victims: &[usize], nodes: u32) {
     world.run_until(world.now + wait);
 }
 
-/// Stops all victims at once, some of them for ever. `None` if the other machines would always have a majority, or if no node with a state
-/// would remain.
+/// Stops all victims at once, some of them permanently. Returns `None` without stopping any if the loss of a majority cannot be arranged,
+/// or if no node with a replicated state would survive.
 fn strike(world: &mut World, mut victims: Vec<usize>) -> Option<Loss> {
     let group = newest_group(world)?;
     let seats = seats(world, &group);
@@ -184,14 +189,15 @@ fn lose(world: &mut World, host: usize, for_ever: bool) {
         if world.rng.chance(700) {
             world.tasks_end(host);
         }
-        // Use the real value here: a node that returns must ask for the leader long before it follows its stored orders.
+        // Use the production value here. A node that returns must try to reach the leader for a long time before it follows its stored
+        // orders.
         world.machines[host].alone_after_ms = limits::ALONE_AFTER_MS;
         return;
     }
     world.tasks_end(host);
     world.machines[host].gone = true;
-    // No provider reports the loss of this machine, so a person removes its node. The cluster may refuse that, because `recover` also
-    // removes lost managers.
+    // This machine has no provider that could report its loss, so the user removes its node. The cluster may refuse this request, because
+    // the recovery may have removed the node already.
     if world.machines[host].instance.is_none() {
         let node = world.machines[host].identity.node.to_string();
         world.workload.admin.todo.push_back(Op::NodeRemove(node));
@@ -252,9 +258,9 @@ fn goes_on_by_itself(world: &mut World) {
     }
 }
 
-/// Starts the machines that were not lost for ever, one after the other, with their old disks. These machines and the survivors that do not
-/// know about the recovery yet must never have a majority together. (A real cluster relies on the person, who confirmed that these machines
-/// are gone.)
+/// Starts the machines that were not lost permanently, one after the other, with their old disks. Some survivors may not know about the
+/// recovery yet. Together with the returning machines, they must never form a majority, so each start waits until it is safe. A real
+/// cluster has no such protection. It relies on the user's confirmation that the lost machines are gone.
 fn come_back(world: &mut World, loss: &Loss, back: Vec<usize>) {
     for host in back {
         let wait = world.rng.below(BACK_WITHIN_MS);
@@ -268,7 +274,7 @@ fn come_back(world: &mut World, loss: &Loss, back: Vec<usize>) {
             world.note(65, host as u64, || format!("n{host} returns with its old disk"));
             world.counts.add(Count::OldVotersBack);
             world.boot_later(host);
-            // Wait until this machine runs, so that the check for the next one counts it.
+            // Wait until this machine runs, so that `is_harmless` includes it in the check for the next machine.
             let soon = world.options.boot_ms.1 + 1;
             world.run_until(world.now + soon);
         }
@@ -334,7 +340,7 @@ fn without(hosts: &[usize], lost: &[usize]) -> Vec<usize> {
     hosts.iter().copied().filter(|host| !lost.contains(host)).collect()
 }
 
-/// Whether these machines hold a majority of the group's seats, or both majorities of a joint one.
+/// Whether these machines hold a majority of the voters' seats. In a joint configuration, they need a majority of both sets of voters.
 fn has_majority(world: &World, group: &Membership, hosts: &[usize]) -> bool {
     let held = |member: &&MemberId| hosts.iter().any(|host| world.machines[*host].disk.durable.member == Some(**member));
     let majority = |voters: &[MemberId]| voters.iter().filter(held).count() > voters.len() / 2;

@@ -1,4 +1,5 @@
-//! Checks why machines end and which launches count, on a copy of the replicated state.
+//! Checks that the cluster terminates machines only for good reasons, and that refused launches do not count towards the hourly limit. The
+//! checks use their own copy of the replicated state.
 //!
 //! The copy applies each committed entry once and in order, so the state before each entry is known. The simulated cloud knows the real
 //! state of the machines.
@@ -17,19 +18,19 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Measured times may be wrong by one part in this many: monotonic clocks drift by up to 5 %.
+/// A measured time may be wrong by `1 / DRIFT` of its length, because monotonic clocks drift by up to 5 %.
 const DRIFT: u64 = 10;
 /// Memory above this size does not make a node a better manager.
 const MEMORY_COUNTS_MAX: u64 = 4 << 30;
 /// The time stamps of entries that are committed together rarely differ by more than this.
 const COMMITTED_TOGETHER_MS: u64 = 500;
 
-/// From this kind of command on, a refused launch does not count.
+/// Once this kind of command is allowed, a refused launch no longer counts towards the hourly limit.
 const KIND_OF_REFUSALS: u32 = 6;
 
 #[derive(Default)]
 pub struct Machines {
-    /// `None` until the copy can begin with a member's state.
+    /// `None` until the copy has been initialized from a member's state.
     state: Option<State>,
     /// The log index of the next entry to apply.
     next: u64,
@@ -79,7 +80,8 @@ impl Machines {
         judge(&before, state, &entry, cloud, self.exact);
     }
 
-    /// If entries were missed, continues from `state`, the state of a member that has applied at least as many entries.
+    /// If the copy has missed entries, replaces it with `state`. That must be the state of a member that has applied all entries that the
+    /// checks have seen.
     pub fn take_over(&mut self, state: &State, applied: u64) {
         if self.state.is_none() && applied + 1 >= self.next {
             (self.state, self.next) = (Some(state.clone()), applied + 1);
@@ -96,7 +98,7 @@ fn ailing(state: &State, before: &BTreeMap<NodeId, u64>) -> BTreeMap<NodeId, u64
 
 struct Entry {
     command: Command,
-    /// True if a person or a script requested the command, and not the plan.
+    /// True if a user or a script requested the command, false if the leader's plan proposed it.
     asked: bool,
     stamp_ms: u64,
 }
@@ -135,7 +137,7 @@ fn wanted(state: &State) -> BTreeSet<OperationId> {
     state.instances.values().filter(stays).map(|i| i.operation).collect()
 }
 
-/// The number of present nodes that vote or may vote.
+/// The number of nodes that are allowed to be managers, are alive, and are not leaving.
 fn ready_managers(state: &State) -> usize {
     let able = |n: &&NodeRecord| n.admitted == Role::Manager && matches!(n.state, NodeState::Ready | NodeState::Draining);
     state.nodes.values().filter(able).filter(|n| !state.is_leaving(n)).count()
@@ -146,7 +148,7 @@ fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bo
     match &entry.command {
         _ if ends.is_empty() => {}
         Command::InstanceSeen { state, .. } => ends.iter().for_each(|operation| is_gone(*operation, *state, cloud)),
-        // In the simulation, people end machines only in this way.
+        // Simulated users terminate machines only by removing their nodes.
         Command::NodeRemove(_) if entry.asked => {}
         Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} must end, but no person asked for it"),
         Command::InstanceSet { .. } | Command::InstanceEnd { .. } => may_end(before, after, entry, exact),
@@ -171,7 +173,8 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     if before.wanted.len() > before.desired {
         return;
     }
-    // Earlier releases use a command without a condition. The node may join while the command is on its way.
+    // The node may join after the leader has decided to terminate its machine, but before that command is applied. `InstanceEnd` is then
+    // refused. The command of earlier releases has no such condition, so measure its wait from the launch.
     let has_condition = matches!(entry.command, Command::InstanceEnd { .. });
     let (how, since_ms) = match node {
         Some(node) if node.state == NodeState::Joining && !has_condition => (node.state.as_str(), instance.launched_ms),
@@ -198,7 +201,7 @@ fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
     let Some((instance, ..)) = before.about.as_ref().filter(|_| after.allows(KIND_OF_REFUSALS)) else { return };
-    // After a clock jump, the launch may seem older than an hour. Then it is no longer counted.
+    // After a clock jump, the launch may seem older than an hour. The state has then already dropped it from its list of launches.
     let counts = before.launches.contains(&instance.launched_ms);
     let settled = |i: &InstanceRecord| i.ended() || i.id.is_some();
     if counts && !settled(instance) && after.instances.get(&operation).is_none_or(settled) && cloud.refused.contains(&operation) {
@@ -216,7 +219,7 @@ fn check_claims(node: Option<&NodeRecord>) {
 }
 
 impl World {
-    /// Checks that a present voter is replaced only by a better node, and not by a node that only claims to have more memory.
+    /// Checks that a healthy voter is replaced only by a better node, and not by a node that only claims to have more memory.
     pub fn check_swap(&self, group: &Membership) {
         let Some(state) = self.checkers.machines.state().filter(|_| group.is_joint()) else { return };
         let only = |from: &[MemberId], without: &[MemberId]| {
@@ -228,9 +231,10 @@ impl World {
         let (Some(worse), Some(better)) = (self.host_of(goes.id), self.host_of(comes.id)) else { return };
         let calm = |node: &NodeRecord| node.state == NodeState::Ready && node.preference.is_none() && !state.is_leaving(node);
         let memory = |host: usize| self.machines[host].memory().min(MEMORY_COUNTS_MAX);
-        // The voter's zone alone may be a reason to replace it, and so may be that it cannot be called.
+        // There are two other valid reasons to replace the voter: its zone, and that it accepts no connections.
         let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id) || self.was_not_reached(goes.id);
-        // The state may include entries that were committed together with the change, and one of them may end the voter's loss.
+        // The voter may also have been replaced because it was lost. The state may no longer show that, because an entry that was committed
+        // together with the change may have marked the voter as ready again.
         let was_lost = goes.reason == "it sends messages again" && goes.since_ms + COMMITTED_TOGETHER_MS > state.stamp_ms;
         if self.machines[better].lie.is_some() && calm(goes) && calm(comes) && !has_reason && !was_lost && self.leader() != Some(worse) {
             assert!(memory(better) > memory(worse), "violation: n{worse} lost its seat only because n{better} claims to have more memory");

@@ -1,8 +1,12 @@
 //! The deterministic simulator: it runs the production `Replica` in a simulated world with faults of all kinds.
 //!
-//! `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
-//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]` The scripted plays in `tests/raft_scripts` run first, then one random history for
-//! each seed. If a history fails, the last line of the output is the command that repeats it.
+//! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
+//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]`
+//!
+//! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs for each seed. If a history fails, the
+//! last line of the output is the command that repeats it.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 mod authority;
 mod calls;
@@ -65,13 +69,13 @@ use std::{
 use trace::Lines;
 use world::{Origin, World};
 
-/// Seeds that failed at some time. They run first.
+/// Seeds that have failed in the past. They run first, as regression tests.
 const SEEDS_TXT: &str = include_str!("seeds.txt");
 const SEEDS_DEFAULT: u64 = 200;
 const THREADS_DEFAULT: usize = 2;
-/// A run of at least this many histories must contain every fault.
+/// A run of at least this many histories is called a *whole run*. Every kind of fault must happen in it.
 const SEEDS_OF_A_WHOLE_RUN: usize = 1_000;
-/// How many runs of that length may follow a whole run in which a rare event did not happen.
+/// If a rare event did not happen in a whole run, up to this many further runs of the same length follow.
 const FURTHER_RUNS_MAX: usize = 4;
 const EVENTS_A_HISTORY_MIN: u64 = 500;
 /// The time limit for one mutant. On an idle machine, a few seconds are enough.
@@ -193,7 +197,7 @@ fn is_whole(args: &Args, results: &Results) -> bool {
     results.histories() >= SEEDS_OF_A_WHOLE_RUN && args.run.origin.mix.is_none()
 }
 
-/// Runs the histories. Some events are rare: if one did not happen in a whole run, further histories follow until it has happened.
+/// Runs the histories. If a rare event did not happen in a whole run, runs further histories until the event has happened.
 fn run_until_whole(args: &Args) -> Results {
     let mut results = runner::run(&args.run);
     let mut start = args.run.start + args.run.seeds;

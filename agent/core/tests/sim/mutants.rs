@@ -1,8 +1,10 @@
 //! Mutants: deliberate errors that the checkers must find.
 //!
-//! A simulator that never reports an error may be unable to find errors. So each mutant makes one part of the simulated world (disk, cloud,
-//! runtime, network) or of the simulated daemon behave wrongly. The product's code contains no switch for it. Each mutant defines a mix of
-//! faults in which the checkers should find it.
+//! A simulator that never reports an error may simply be unable to find errors. To rule that out, each mutant makes one part of the
+//! simulated world (disk, cloud, runtime, network) or of the simulated daemon behave wrongly. Mutants exist only in the simulator, not in
+//! the production code. Each mutant also defines a mix of faults under which the checkers should find it.
+//!
+//! A *history* is one run of the simulator with one seed. A *history* is one run of the simulator with one seed.
 
 use crate::options::Options;
 
@@ -24,17 +26,19 @@ macro_rules! mutants {
 }
 
 mutants! {
-    // A crash restores the hard state before the last one: the node forgets a vote. It does not wait for the other voters either.
+    // A crash restores the previous Raft hard state, so the node forgets a vote. After its restart, the node also does not wait for the
+    // other voters.
     ForgottenVote "forgotten-vote" |o| { votes(o); o.crash_after_vote = 300 },
     // The store reports a batch as durable before it is.
     EarlyPersisted "early-persisted" |o| { group(o); crashes(o); o.disk_ms.1 = o.disk_ms.1.max(20) },
     // Linearizable reads are answered without asking the quorum.
     SkippedReadIndex "skipped-read-index" |o| { group(o); o.partition_every_ms = 2_000; o.think_ms = 20 },
-    // The API signs a certificate for any key that comes with a token, but asks the cluster about the key that first used the token.
+    // The API signs a certificate for any key that presents a token. The cluster does not notice, because the API passes it the key that
+    // first used the token.
     TokenNotBoundToItsKey "token-not-bound-to-its-key" |o| {
         o.steal = 900; o.nodes_max = 5; o.die_every_ms = 2_000; o.call_loss = 200; o.safety_ms = 30_000
     },
-    // The cloud does not get the id of a launch: a repeated launch creates a second instance.
+    // The cloud does not get the id of a launch, so a repeated launch creates a second instance.
     LaunchWithoutClientToken "launch-without-client-token" |o| { group(o); o.cloud_lost = 300; o.cloud_twice = 300 },
     // The machine of a leaving voter ends before the voter has given up its seat.
     VoterRemovedBeforeTransfer "voter-removed-before-transfer" |o| { group(o); o.scale_every_ms = 3_000; o.remove_every_ms = 4_000 },
@@ -57,13 +61,13 @@ mutants! {
     SnapshotForgetsAnswers "snapshot-forgets-answers" |o| { group(o); o.value_bytes = 12_000 },
     // A node also gets the secrets of another node.
     SecretsOfOthers "secrets-of-others" |o| { workers(o); script(o); o.secrets = true },
-    // Old answers to reports count as new ones: a node gets orders again for tasks that were moved away.
+    // Old answers to reports are treated as new, so a node again gets orders for tasks that were moved to other nodes.
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.
     EndedBeforeItEnded "ended-before-it-ended" |o| { script(o); o.whim_every_ms = 2_000 },
-    // A launch without an answer counts as failed for good.
+    // A launch without an answer counts as failed permanently.
     NoAnswerTakenForFailure "no-answer-taken-for-failure" |o| { group(o); o.cloud_lost = 300 },
-    // The API requests a token with one use more than the person asked for.
+    // The API creates a token that allows one more use than the user asked for.
     TokenGoodForTwo "token-good-for-two" |o| { o.outsiders = 2; o.steal = 900 },
     // A node ignores the project of a change, and applies the change to the first project.
     ProjectForgottenOnTheWay "project-forgotten-on-the-way" |o| { script(o); o.projects = true },
@@ -71,22 +75,22 @@ mutants! {
     NewKeysNotSaved "new-keys-not-saved" |o| { group(o); o.rotate_every_ms = 2_000 },
     // Links do not notice that a byte of a message has changed.
     MessageChangedOnItsWay "message-changed-on-its-way" |o| group(o),
-    // A leader measures each waiting time with its monotonic clock and with the time stamps. With this mutant, the larger value counts
-    // instead of the smaller one. To get this effect, the simulation lets the monotonic clock jump ahead together with the wall clock.
+    // A leader measures each waiting time twice, with its monotonic clock and with the time stamps, and uses the smaller result. This
+    // mutant acts as if the leader used the larger result. To get this effect, it makes the monotonic clock jump ahead with the wall clock.
     MaxForMin "max-for-min" |o| {
         group(o); o.leap = 1_000; o.clock_jump_every_ms = 3_000; o.die_every_ms = 3_000; o.supervised = 0; o.safety_ms = 30_000
     },
-    // Clients are forgotten because there are many, even if they wrote a moment ago.
+    // The cluster forgets clients when there are too many, even clients that wrote a moment ago.
     ForgottenClient "forgotten-client" |o| { group(o); (o.crowd, o.call_loss, o.think_ms) = (1_000, 200, 20) },
     // Each node assumes that the clocks of all voters show the same time as its own clock.
     OneClockForAll "one-clock-for-all" |o| { group(o); o.leap = 1_000; o.clock_jump_every_ms = 2_000 },
     // After the loss of a majority, the survivor with the shortest log continues, not the one with the newest log.
     ShorterLogRecovered "shorter-log-recovered" |o| loss(o),
-    // The survivor that continues alone starts again and has lost the higher term. So it uses terms that the lost managers may have used.
+    // The survivor that continues alone restarts and loses the raised term. So it uses terms that the lost managers may have used.
     RecoveredInOldTerms "recovered-in-old-terms" |o| loss(o),
-    // A survivor that has waited long enough continues alone, although no person asked for it.
+    // A survivor that has waited long enough continues alone, although no user asked for it.
     RecoveredBySilence "recovered-by-silence" |o| loss(o),
-    // A node that a person started replaces a machine.
+    // When a node that a user started by hand joins, the cluster terminates one of its own machines.
     JoinEndsMachine "join-ends-machine" |o| { group(o); o.outsiders = 3 },
     // The driver reports a refused launch as successful.
     RefusedLaunchCounts "refused-launch-counts" |o| { group(o); (o.refuse_every_ms, o.refuse_ms) = (1_000, (1_000, 8_000)) },
@@ -102,41 +106,42 @@ mutants! {
     CeilingIgnored "ceiling-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
     // The runtime reports an image as fetched when the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
-    // The same for the image of a service's next version, while the present task still runs.
+    // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while the current task still runs.
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
-    // The runtime fetches the image, but not the files from beside cluster.js.
+    // The runtime fetches the task's image, but not its local files from the folder of cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
     // The state says that the volumes of a lost node are on another node.
     VolumeMovesWithItsTask "volume-moves-with-its-task" |o| {
         group(o); containers(o); (o.partition_every_ms, o.partition_ms, o.safety_ms) = (3_000, (6_000, 14_000), 25_000)
     },
-    // A node is removed together with the records of its volumes, although no person has given up the data.
+    // A node is removed together with the records of its volumes, although no user has given up the data.
     NodeRemovedWithItsData "node-removed-with-its-data" |o| { group(o); containers(o); o.remove_every_ms = 2_000 },
     // The runtime reports the end of a task with volumes as soon as it has asked the task to end.
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
-    // A copy takes the place of a volume, and the tasks that write to the old one keep running.
+    // A volume is replaced with a restored copy, but the tasks that write to the old volume keep running.
     CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
-    // Only the daemon ends tasks whose lease is over, so they run on if it hangs or has started again.
+    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if it hangs or has
+    // restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
-    // A move unpacks the copy that it made while the services ran.
+    // A move fills the new volume from its early copy, which was made while the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service that must wait until another one is healthy waits only until that one has started.
     GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // An older runtime does not check the tasks, so they count as running after their grace.
+    // Like an older runtime, the runtime does no health checks. So tasks count as running as soon as their grace period has passed.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
-    // The process for links keeps the tasks of its earlier tables, so connections lead to tasks that have ended.
+    // The process `discod links` keeps the tasks from its earlier tables, so it forwards connections to tasks that have ended.
     LinksToEndedTasks "links-to-ended-tasks" |o| links(o),
-    // The process for links keeps the callers of its earlier tables. So a service may still call another one after its link was removed.
+    // The process `discod links` keeps the callers from its earlier tables. So a service can still call another after the link was removed.
     CallersOfRemovedLinks "callers-of-removed-links" |o| links(o),
-    // The state forgets for which time the newest run of a schedule was.
+    // The state forgets the scheduled time of a service's newest run, so the run is started again.
     RunForgotten "run-forgotten" |o| { script(o); (o.ending_is_schedule, o.older_build, o.upgrade_every_ms) = (true, false, 0) },
     // The authority issues a certificate as soon as it is ordered, before the log contains the order.
     IssuedBeforeStored "issued-before-stored" |o| certificates(o),
-    // Another node than the leader also orders a certificate for each name.
+    // In addition to the leader, a second node orders a certificate for each name.
     TwoOrderers "two-orderers" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
-    // A node does not find orders that another leader has begun, and begins new ones.
+    // A new leader does not find the certificate orders of the previous leader, and creates new orders.
     OrderForgotten "order-forgotten" |o| certificates(o),
     // The state forgets which certificates were issued.
     NoBrake "no-brake" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
@@ -146,11 +151,11 @@ mutants! {
     },
     // A node always reports the address that it had first.
     FirstAddressReported "first-address-reported" |o| { group(o); calm(o); o.move_every_ms = 2_000 },
-    // The answers to reports do not say where the log ends.
+    // The answers to reports do not say where the answering manager's log ends.
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
-    // All processes of a node have the same number.
+    // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
-    // A member that starts sends no report before it votes.
+    // A member that starts does not contact the other managers before it votes.
     StartsWithoutAsking "starts-without-asking" |o| { loss(o); calm(o); o.members_return = true },
     // A leader sends no reports to lost nodes.
     LeaderDoesNotAsk "leader-does-not-ask" |o| { loss(o); calm(o); o.members_return = true },
@@ -189,13 +194,13 @@ fn loss(options: &mut Options) {
     (options.safety_ms, options.services) = (4_000, false);
 }
 
-/// No faults: better nodes replace voters only if the voters stay the same for a while.
+/// Turns off all faults. This is needed because a better node replaces a voter only after the voters have stayed the same for a while.
 fn calm(options: &mut Options) {
     options.heal();
     (options.crash_all, options.shutdown, options.refuse_every_ms, options.capacity) = (0, 0, 0, 0);
 }
 
-/// A long history in which little else happens than changes of the services.
+/// A long history with random changes of the services and few other events.
 fn many_whims(options: &mut Options) {
     calm(options);
     (options.safety_ms, options.clients, options.think_ms, options.value_bytes) = (90_000, 1, 2_000, 8);
@@ -212,7 +217,7 @@ fn script(options: &mut Options) {
     options.whim_every_ms = options.whim_every_ms.clamp(2_000, 5_000);
 }
 
-/// Public services, a troubled certificate authority, and leaders that end often.
+/// Public services, an unreliable certificate authority, and leaders that crash often.
 fn certificates(options: &mut Options) {
     group(options);
     script(options);

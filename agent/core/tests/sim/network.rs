@@ -1,7 +1,7 @@
 //! The simulated network. It delays, loses, duplicates and reorders messages, and can be cut in one direction or in both.
 //!
-//! Clients outside of the cluster (a person's `disco`) are never cut off. So they can reach both sides of a partition, which makes a stale
-//! answer visible.
+//! Clients outside the cluster, like a user's `disco`, are never cut off. They can reach both sides of a partition, so they would notice if
+//! one side gave a stale answer.
 
 use crate::{
     counts::{Count, Counts},
@@ -23,16 +23,16 @@ pub struct Network {
     cut: BTreeSet<(usize, usize)>,
     /// Machines that can call others, but cannot be called.
     pub hidden: BTreeSet<usize>,
-    /// Machines have changed their addresses, and people have written new seeds into each disco.toml.
+    /// True once machines have changed their addresses and the user has written new seeds into each disco.toml.
     pub has_moved: bool,
     /// When a leader's attempt to connect to each node last failed.
     pub not_reached_at: BTreeMap<NodeId, u64>,
     latest: u64,
 }
 
-/// When the copies of one message arrive.
+/// What happens to one message: it is lost, arrives once, or arrives twice. The numbers are the times of arrival.
 pub enum Fate {
-    /// No copy arrives. `cut`: the link is down, which the sender may notice.
+    /// The message does not arrive. `cut` is true if the link is down, which the sender may notice.
     Lost {
         cut: bool,
     },

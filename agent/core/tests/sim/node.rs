@@ -1,6 +1,8 @@
-//! One simulated machine: its disk, address and identity and, while it runs, its `discod`.
+//! One simulated machine. It has a disk, an address and an identity, and may have a running `discod`.
 //!
 //! The process consists of the production `Replica` and the data that the daemon would keep in memory.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     authority::{Authority, ORDER_WAITS_MS, apply_and_forget_certificates},
@@ -40,15 +42,15 @@ use std::{
 const SET_BACK_AFTER_MS: u64 = 3_000;
 /// Longer than a client repeats a request.
 pub const ANSWERS_KEPT_MS: u64 = 24_000;
-/// This is enough for one crowd of clients (`crowd.rs`), but not for two.
+/// The number of clients that the cluster remembers. It is enough for one crowd of clients (`crowd.rs`), but not for two.
 const CLIENTS_MAX: usize = 400;
-/// Not enough for a crowd.
+/// A limit that is too small for one crowd. A mutant uses it.
 const FEW_CLIENTS: usize = 50;
 
 pub struct Machine {
-    /// The address with which it was made. It also decides what hardware the machine has.
+    /// The machine's original address. The machine's simulated hardware is derived from this address.
     pub address: String,
-    /// Its present address, if that has changed since.
+    /// The machine's current address, if it differs from the original address.
     pub moved_to: Option<String>,
     /// The provider's id of the machine, if a provider created it.
     pub instance: Option<String>,
@@ -56,14 +58,14 @@ pub struct Machine {
     pub identity: Identity,
     pub certificate_files: CertificateFiles,
     pub process: Option<Process>,
-    /// The number of process starts. Events for an earlier process are dropped.
+    /// Identifies the machine's current process. It increases at each start and stop, so that events for an earlier process can be dropped.
     pub life: u64,
     pub drift_ppm: i64,
     pub skew_ms: i64,
     /// Earlier values of `skew_ms`, and until when each was valid.
     pub skews: Vec<(u64, i64)>,
     pub paused_until: u64,
-    /// How long the machine's process has hung since all faults ended, counted while another node led.
+    /// How long the machine's process has hung since all faults ended. Only time during which another node was the leader is counted.
     pub hung_ms: u64,
     /// The machine's disk is full until this time.
     pub full_until: u64,
@@ -71,7 +73,7 @@ pub struct Machine {
     pub slow_disk_ms: u64,
     /// How long its daemon waits for a manager before it follows its last stored orders.
     pub alone_after_ms: u64,
-    /// True if a person has reported to the cluster that this machine is lost for good.
+    /// True if a user has reported to the cluster that this machine is lost permanently.
     pub given_up: bool,
     /// True if the machine does not exist any more, because it was terminated or lost with its disk.
     pub gone: bool,
@@ -79,12 +81,13 @@ pub struct Machine {
     pub retired: bool,
     /// The machine's tasks, which outlive the daemon's process.
     pub runtime: Runtime,
-    /// How many executors of each project's script have ended. Results from an executor that has ended are ignored.
+    /// For each project: how many of its script executors (processes that run cluster.js) have ended. Results from an executor that has
+    /// ended are ignored.
     pub executors: BTreeMap<Project, u64>,
     pub lie: Option<Lie>,
     /// The newest kind of command that its program understands.
     pub kinds_known: u32,
-    /// Set while its program is not confirmed.
+    /// Set while the machine runs a new program whose upgrade is not confirmed yet.
     pub trial: Option<Trial>,
 }
 
@@ -101,7 +104,8 @@ pub struct Identity {
     pub admission: Option<Admission>,
 }
 
-/// A simplified version of `model::program`: a program that ends before it is confirmed is not started again.
+/// The trial of a new program during an upgrade, simplified from `model::program`. If the new program ends before it is confirmed, the
+/// machine returns to the previous program.
 #[derive(Clone, Copy)]
 pub struct Trial {
     /// The newest kind of command that the previous program understands.
@@ -110,7 +114,7 @@ pub struct Trial {
 }
 
 pub enum Process {
-    /// The process asks the seeds one after the other to let it join.
+    /// The process is not in a cluster yet, and sends join requests to one seed after the other.
     Joining {
         tried: usize,
     },
@@ -159,7 +163,7 @@ impl Running {
     }
 }
 
-/// The memory of the machine at this address. Machines differ, so that some make better managers than others.
+/// The memory size of the machine at this address. The sizes differ, so that some machines are better suited as managers than others.
 pub fn memory_at(address: &str) -> u64 {
     [1 << 29, 1 << 30, 1 << 32][kind_at(address) % 3]
 }
@@ -193,7 +197,7 @@ fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: 
     state.apply(index, term, proposal)
 }
 
-/// A mutant: a move keeps its early copy in place of the last one.
+/// A mutant: a move of a volume uses its early copy instead of the last copy, which is made after the services have stopped.
 fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, Outcome) {
     let early = state.moving().and_then(|moving| moving.next_part()).filter(|part| !part.snapshot.is_empty());
     if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) = (&mut proposal.command, early) {
@@ -202,7 +206,7 @@ fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut propo
     state.apply(index, term, proposal)
 }
 
-/// A mutant: tasks keep the volume whose place a copy takes.
+/// A mutant: when a volume is replaced with a restored copy, the tasks that use the old volume keep running.
 fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
     let is_filled = matches!(proposal.command, Command::Volume(VolumeChange::Filled(_)));
     let wanted: Vec<TaskNumber> = state.tasks.values().filter(|task| is_filled && task.wanted).map(|task| task.number).collect();
@@ -211,7 +215,7 @@ fn apply_and_keep_tasks(state: &mut State, index: u64, term: u64, proposal: Prop
     result
 }
 
-/// A mutant: the next entry after a notice removes what was posted.
+/// A mutant: the log entry that follows a `Noticed` entry clears the record of which problems were posted.
 fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
     if state.noticed.is_some() && !matches!(proposal.command, Command::Noticed(_)) {
         state.noticed = Some(Default::default());
@@ -219,7 +223,7 @@ fn apply_and_forget_notice(state: &mut State, index: u64, term: u64, proposal: P
     state.apply(index, term, proposal)
 }
 
-/// A mutant: when a run ends, its time becomes the next time again.
+/// A mutant: when a scheduled run ends, the state schedules the next run for the same time again.
 fn apply_and_forget_run(state: &mut State, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
     let going = |state: &State| state.services.get(JOB).and_then(|job| job.runs.as_ref()).map_or(0, |runs| runs.going());
     let before = going(state);

@@ -1,7 +1,10 @@
-//! Notices: in some histories, the cluster posts its problems to an address outside, which sometimes does not answer.
+//! Simulates notices: in some histories, the cluster posts its problems to an external URL, which sometimes does not answer.
 //!
-//! A new leader must not repeat what an earlier one has posted and recorded. When the cluster is at rest, the end of each problem must have
-//! been posted.
+//! A new leader must not post a problem again if an earlier leader has posted it and recorded that in the log. When the cluster is at rest,
+//! it must also have posted the end of each problem that is over.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -30,7 +33,7 @@ impl World {
 
     pub fn notified(&mut self, host: usize, life: u64, id: u64, notice: Notice) {
         let (posted, term) = self.checkers.machines.noticed();
-        // A deposed leader does not know what its successor has posted.
+        // Check only the newest leader, because a deposed leader does not know what its successor has posted.
         let is_newest = self.consensus(host).is_some_and(|consensus| consensus.term() >= term);
         let repeated = notice.begun.iter().find(|problem| is_newest && posted.is_some_and(|posted| posted.contains_key(&problem.about)));
         assert!(repeated.is_none(), "violation: n{host} posts a problem again: {repeated:?}");

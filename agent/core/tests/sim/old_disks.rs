@@ -1,8 +1,12 @@
-//! Old and doubled disks among the other faults of a history.
+//! Simulates two faults that happen among the other faults of a history. An *old disk*: a machine's disk is replaced with an earlier
+//! backup. A *doubled disk*: a second machine (the copy) starts with a copy of the disk of another machine (the original).
 //!
-//! Without an answer from the right node, no logic can tell an old disk from a restart, or a copy from a move (`docs/decisions/0012`). The
-//! other faults often prevent this answer. So the simulation ends such a process at the moment when it would act without the answer. The
-//! endings in `returns.rs` have no such help: there the answer is possible, and the logic must wait for it.
+//! A node can detect these faults only by asking other nodes. Without an answer, an old disk looks like a normal restart, and a copy looks
+//! like a machine that has moved (`docs/decisions/0012`). The other faults often prevent the answer. So the simulation ends such a process
+//! just before it would act without the answer. The scenarios in `returns.rs` do not need this help: there an answer can arrive, and the
+//! node must wait for it.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Count, disk::Disk, world::World};
 use disco_core::{
@@ -14,7 +18,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A leader recognizes a copy if it has heard the original within 3 s. Its clock may run too fast.
+/// A leader recognizes a copy if it has heard from the original within 3 s. This value is lower, because the leader's clock may run fast.
 const HEARD_WITHIN_MS: u64 = 2_800;
 
 /// A copy of a data folder, without tasks and volumes.
@@ -30,16 +34,16 @@ pub struct OldDisks {
     pub backups: BTreeMap<usize, Backup>,
     old: Option<Old>,
     copy: Option<Twin>,
-    /// Machines of removed nodes that run again. They are no part of the cluster, and have no access to its provider.
+    /// The machines of removed nodes that were started again. They do not belong to the cluster, and have no access to its provider.
     pub outcasts: BTreeSet<usize>,
 }
 
-/// A machine that does not have all acknowledged entries again yet.
+/// A machine that got an old disk and has not yet received all entries that it had acknowledged before.
 struct Old {
     host: usize,
-    /// The process that a leader has answered after these entries were committed.
+    /// The machine's process (`Machine::life`) that got an answer from a leader that had committed all these entries.
     answered_in: Option<u64>,
-    /// Where the leader's log ended when the disk was replaced, and its term.
+    /// The last index of the leader's log and the leader's term, at the time when the disk was replaced.
     index: u64,
     term: u64,
 }
@@ -47,7 +51,7 @@ struct Old {
 struct Twin {
     host: usize,
     original: usize,
-    /// When each process (machine and life) last heard the original.
+    /// For each process, identified by its machine and `Machine::life`: when it last heard from the original.
     heard: BTreeMap<(usize, u64), u64>,
 }
 
@@ -67,7 +71,7 @@ impl World {
         machine.identity.seeds = backup.seeds;
     }
 
-    /// The machine's backup, unless the CA has changed: the cluster refuses a node with the certificates of an earlier CA.
+    /// Returns the machine's backup. Returns `None` after a CA change, because the cluster refuses certificates from an earlier CA.
     pub fn usable_backup(&self, host: usize) -> Option<Backup> {
         self.old_disks.backups.get(&host).filter(|_| self.workload.ca_keys.len() == 1).cloned()
     }
@@ -145,7 +149,8 @@ impl World {
         self.host_of(self.machines[host].identity.node) != Some(host)
     }
 
-    /// Whether a report may arrive. A copy ends instead if the receiver cannot know that the original runs.
+    /// Whether a report may be delivered. If the sender is a copy and the receiver cannot know that the original is running, the report is
+    /// dropped and the copy is switched off.
     pub fn report_arrives(&mut self, from: usize, to: usize, report: &Report) -> bool {
         let Some(copy) = self.old_disks.copy.as_ref().filter(|copy| copy.host == from) else {
             return !(self.machines[from].gone && self.is_copy(from));
@@ -188,7 +193,7 @@ impl World {
         }
     }
 
-    /// Ends a process with an old or a doubled disk if it no longer waits for an answer that has not come.
+    /// Ends a process with an old or a doubled disk if it is about to vote although it has got no answer from the other nodes.
     pub fn end_if_unanswered(&mut self, host: usize) {
         let votes = |world: &World| world.consensus(host).is_some_and(|consensus| consensus.supported() != Supported::NONE);
         if self.old_disks.copy.as_ref().is_some_and(|copy| copy.host == host) && votes(self) {

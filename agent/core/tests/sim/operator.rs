@@ -1,8 +1,10 @@
-//! Simulates the person who repairs a cluster without a majority, as with `disco recover`, and checks which writes are lost by the repair.
+//! Simulates a user who repairs a cluster that has lost its majority, as with `disco recover`. Also checks which writes the repair loses.
 //!
-//! The person asks all survivors, and the one with the newest log continues alone. The other managers must really be lost, according to the
-//! provider or to the person, who knows which machines are down. If a survivor that answers still has an acknowledged write, this write
-//! must be kept. Only writes that no survivor has may be lost.
+//! The user asks all surviving managers for their logs, and the survivor with the newest log continues alone. The other managers must
+//! really be lost. Either the provider confirms that, or the user, who knows which machines are down. An acknowledged write must be kept if
+//! any survivor that answers still has it. Only writes that no survivor has may be lost.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::Count,
@@ -25,7 +27,7 @@ use disco_core::{
 const ANSWER_MS: u64 = 4_000;
 const PATIENCE_MS: u64 = 60_000;
 const AGAIN_MS: u64 = 200;
-/// This many of a thousand survivors crash at the moment when they continue alone.
+/// The probability, in per mille, that the survivor crashes at the moment when it continues alone.
 const DIES: u64 = 250;
 const DIES_WITHIN_MS: u64 = 60;
 /// By how much a recovery raises the term. A mutant undoes this.
@@ -50,8 +52,8 @@ impl World {
 
     fn try_to_recover(&mut self) -> Option<usize> {
         let (mut hosts, mut survivors) = (Vec::new(), Vec::new());
-        // If a survivor crashed while it carried out the request to continue, wait until it runs again. The person knows that its machine
-        // is not lost.
+        // If a survivor crashed while it carried out the request to continue, wait until it runs again. The user knows that its machine is
+        // not lost.
         if self.recovering.is_some_and(|host| !self.is_up(host)) {
             return None;
         }
@@ -84,7 +86,7 @@ impl World {
         Some((newest, lost))
     }
 
-    /// Whether these nodes are lost, according to the provider or to the person.
+    /// Whether these nodes are lost, according to the provider or to the user.
     fn are_gone(&mut self, lost: &[NodeId]) -> bool {
         let hosts: Vec<usize> = lost.iter().filter_map(|node| self.host_of(*node)).collect();
         let ended = |host: &usize| {
@@ -101,8 +103,8 @@ impl World {
 
     fn go_on(&mut self, host: usize, lost: Vec<NodeId>) -> Option<usize> {
         self.note(60, host as u64, || format!("n{host} must continue without {lost:?}"));
-        // The survivor of an earlier attempt may have died before it continued. Then its list of lost machines no longer counts. A survivor
-        // dies only once here, because it must run for a while to know that no leader is elected.
+        // Replace the list of lost machines from any earlier attempt, whose survivor may have died before it continued. Let the same
+        // survivor crash only once, because it must run for a while before it knows that no leader gets elected.
         let again = self.recovering.replace(host) == Some(host);
         let given_up: Vec<usize> = lost.iter().filter_map(|node| self.host_of(*node)).collect();
         self.machines.iter_mut().enumerate().for_each(|(place, machine)| machine.given_up = given_up.contains(&place));
@@ -113,7 +115,7 @@ impl World {
         matches!(self.ask(Some(host), Request::Recover { lost }, ANSWER_MS), Some(Answer::Written { .. })).then_some(host)
     }
 
-    /// Called for each batch that a machine writes. Records the one with which a survivor continues alone.
+    /// Called for each batch that a machine writes. If this is the batch with which a survivor continues alone, records the recovery.
     pub fn sees_batch(&mut self, host: usize, batch: &Batch) {
         if let (true, Some(Seat::Take(_)), Some(snapshot)) = (self.recovering == Some(host), batch.seat, &batch.snapshot) {
             self.record_recovery(host, snapshot);
@@ -123,7 +125,8 @@ impl World {
         }
     }
 
-    /// A mutant: the survivor dies at once. Its disk then contains the right log index to continue at, but an old term.
+    /// A mutant: the survivor crashes at once. Its disk then has the correct log index for the recovery, but the term from before the
+    /// recovery.
     fn goes_back_to_old_terms(&mut self, host: usize, mut batch: Batch) {
         if let (Some(snapshot), Some(hard_state)) = (&mut batch.snapshot, &mut batch.hard_state) {
             snapshot.meta = lessen(&snapshot.meta, 3, TERMS_AHEAD).expect("the recovery raised the term");

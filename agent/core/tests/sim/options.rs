@@ -1,7 +1,11 @@
-//! The options of a history. As in swarm testing (Groce et al. 2012), each history draws which faults it has, and how often they happen.
+//! The options of a history. As in swarm testing (Groce et al. 2012), each history randomly chooses which faults it has, and how often they
+//! happen.
 //!
-//! If every history had all faults, most histories would reach similar states. Without some of the faults, the other faults lead to new
-//! states.
+//! If every history had all faults, most histories would reach similar states. Leaving out some faults lets the remaining faults lead to
+//! new states.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{rng::Rng, world::Origin};
 
@@ -10,7 +14,7 @@ use crate::{rng::Rng, world::Origin};
 #[derive(Clone, Debug)]
 pub struct Options {
     pub safety_ms: u64,
-    /// Whether clients continue while the cluster comes to rest. `rest_ms`: how long it must then stay at rest.
+    /// Whether clients keep sending requests while the cluster comes to rest. `rest_ms` says how long the cluster must then stay at rest.
     pub busy_to_the_end: bool,
     pub rest_ms: u64,
     pub clients: u64,
@@ -21,8 +25,8 @@ pub struct Options {
     pub managers_every_ms: u64,
     /// How often the administrator begins a CA change, or its next stage.
     pub rotate_every_ms: u64,
-    /// How many machines join with a person's token. `lies`: how many of a thousand report false data. `ghosts`: the number of join
-    /// requests without a machine.
+    /// `outsiders`: how many machines join with a token that a user created. `lies`: the probability that a machine reports false data.
+    /// `ghosts`: the number of join requests that have no machine behind them.
     pub outsiders: u32,
     pub lies: u64,
     pub ghosts: u32,
@@ -31,7 +35,8 @@ pub struct Options {
     pub replace_after_ms: u64,
     pub value_bytes: usize,
     pub think_ms: u64,
-    /// For a write that took effect without an answer: the probability that hundreds of clients write before it is repeated.
+    /// Applies when a write took effect but its client got no answer: the probability that hundreds of other clients write before the
+    /// retry.
     pub crowd: u64,
 
     pub delay_ms: (u64, u64),
@@ -40,7 +45,7 @@ pub struct Options {
     pub call_loss: u64,
     pub partition_every_ms: u64,
     pub partition_ms: (u64, u64),
-    /// How often and for how long a machine cannot be called.
+    /// How often and for how long a machine accepts no incoming connections.
     pub hide_every_ms: u64,
     pub hide_ms: (u64, u64),
     /// How often machines get new addresses.
@@ -93,12 +98,12 @@ pub struct Options {
 
     /// Whether the history ends with the loss of a majority.
     pub ending_is_loss: bool,
-    /// Whether the history ends with a machine that cannot be called.
+    /// Whether the history ends with a machine that accepts no incoming connections.
     pub ending_is_hidden: bool,
-    /// Whether the history ends with old disks in most members, or with a doubled disk.
+    /// Whether the history ends with most members getting old backups of their disks, or with a second machine that has a copy of a disk.
     pub ending_is_old: bool,
     pub ending_is_doubled: bool,
-    /// Whether removed members start again after the ending.
+    /// Whether removed members start again at the very end of the history.
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
     pub ending_is_schedule: bool,
@@ -108,17 +113,17 @@ pub struct Options {
     pub projects: bool,
     /// Whether services need secrets.
     pub secrets: bool,
-    /// Whether some services run containers. `registry_every_ms`: how often the registry is away for a while.
+    /// Whether some services run containers. `registry_every_ms`: how often the image registry is unavailable for a while.
     pub containers: bool,
     pub registry_every_ms: u64,
     pub registry_ms: (u64, u64),
     /// Whether volumes have `on_loss`. Then the history ends with a fault of a node that has such a volume.
     pub on_loss: bool,
-    /// Whether some services have health checks. `waits`: one of them starts after the other.
+    /// Whether some services have health checks. `waits`: whether one of these services waits until the other is healthy.
     pub health: bool,
     pub waits: bool,
-    /// Whether services have public names, which need certificates. `authority_trouble`: how often the authority is slow, refuses or
-    /// forgets.
+    /// Whether services have public names, which need certificates. `authority_trouble`: the probability that the certificate authority is
+    /// slow, refuses a request or forgets an order.
     pub public: bool,
     pub authority_trouble: u64,
     /// Whether some services call others.
@@ -137,7 +142,8 @@ impl Options {
     /// All options of a history.
     pub fn of(origin: Origin, rng: &mut Rng) -> Options {
         let mut options = Options::draw(rng);
-        // Each group of options has its own random numbers, so that a new group does not change the other options of old seeds.
+        // Each group of options has its own random number generator, so that adding a group does not change the other options of existing
+        // seeds.
         options.draw_services(&mut Rng::new(!origin.seed));
         options.draw_the_rest(&mut Rng::new(origin.seed.rotate_left(32) ^ !origin.seed));
         options.draw_projects(&mut Rng::new(origin.seed.rotate_left(16) ^ !origin.seed));
@@ -146,7 +152,8 @@ impl Options {
         options.draw_containers(&mut Rng::new(origin.seed.rotate_left(40) ^ !origin.seed));
         options.draw_health(&mut Rng::new(origin.seed.rotate_left(56) ^ !origin.seed));
         options.draw_links(&mut Rng::new(origin.seed.rotate_left(12) ^ !origin.seed));
-        // The cluster refuses a second project until an upgrade is finished, and the project's folder would have to apply again.
+        // An older build rules out a second project. The cluster refuses the project until the upgrade is finished, so the user would have
+        // to apply the project again.
         options.projects &= !options.older_build;
         options.draw_secrets(&mut Rng::new(origin.seed.rotate_left(24) ^ !origin.seed));
         options.draw_public(&mut Rng::new(origin.seed.rotate_left(28) ^ !origin.seed));
@@ -161,13 +168,14 @@ impl Options {
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
-        // The same is true for services with a schedule.
+        // The cluster also refuses services with a schedule until then.
         options.ending_is_schedule &= options.services && !options.older_build;
         // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
         options.health &= !options.older_build;
-        // The same is true for public names. Clocks that are wrong by months would let certificates expire at any time.
+        // Public names also need a finished upgrade. In addition, they rule out large clock jumps, which would make certificates expire at
+        // any time.
         options.public &= options.services && !options.older_build && options.leap == 0;
         options.links &= !options.older_build;
         options
@@ -288,7 +296,7 @@ impl Options {
         }
     }
 
-    /// Draws the joins with a person's token, and the provider's refusals and gaps.
+    /// Draws the joins with a user's token, and the provider's faults: refused launches, and machines that are missing from its list.
     pub fn draw_machines(&mut self, rng: &mut Rng) {
         if rng.chance(400) {
             self.outsiders = rng.between(1, 3) as u32;
@@ -354,7 +362,8 @@ impl Options {
         self.move_every_ms = sometimes(rng, 200, 3_000, 12_000);
     }
 
-    /// `mixed`: the history must reveal a mutant. Notices would change the histories that reveal the older ones.
+    /// `mixed` is true if the history must reveal a mutant. Such a history has no notices, because notices would change the histories that
+    /// are known to reveal the older mutants.
     pub fn draw_notices(&mut self, rng: &mut Rng, mixed: bool) {
         // The cluster refuses the URL until an upgrade is finished.
         self.notices = rng.chance(250) && !mixed && !self.older_build;
@@ -378,7 +387,7 @@ impl Options {
         self.links = self.services && rng.chance(500);
     }
 
-    /// Options without random faults, for plays.
+    /// Options without random faults, for the scripted scenarios in `plays.rs`.
     pub fn calm() -> Options {
         let mut options = Options::draw(&mut Rng::new(0));
         options.heal();
@@ -444,7 +453,7 @@ impl Options {
     }
 }
 
-/// A value between `low` and `high` in `per_mille` of a thousand histories, and 0 in the others.
+/// Returns a random value between `low` and `high` with a probability of `per_mille` in 1000. Otherwise returns 0.
 fn sometimes(rng: &mut Rng, per_mille: u64, low: u64, high: u64) -> u64 {
     if rng.chance(per_mille) { rng.between(low, high) } else { 0 }
 }

@@ -1,6 +1,9 @@
-//! Plays: short scripts of events and expected results (`tests/raft_scripts`), in the simulated world without random faults.
+//! Runs *plays*: short scripts of events and expected results (`tests/raft_scripts`). They run in the simulated world without random
+//! faults.
 //!
 //! Each line is one step. Every wait is limited in simulated time. The checkers observe a play in the same way as a random history.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
 use disco_core::{
@@ -32,13 +35,14 @@ pub const PLAYS: &[(&str, &str)] = &[
 
 /// The maximum time for one step, in simulated milliseconds.
 const PATIENCE_MS: u64 = 60_000;
-/// A leader that is cut off gets a write, and must not acknowledge it within this time.
+/// How long a play waits after it has sent a write to a leader that is cut off. The leader must not acknowledge the write in this time.
 const CUT_OFF_MS: u64 = 6_000;
 const LOOK_MS: u64 = 10;
 
 struct Stage {
     world: World,
-    /// The leader at the last step that named the leader, for example to cut it off or to kill it.
+    /// The machine that `leader` meant in the last step that used this word, for example to cut off or kill the leader. Later steps call it
+    /// `old`.
     old: Option<usize>,
     sequence: u64,
 }
@@ -158,7 +162,8 @@ impl Stage {
         }
     }
 
-    /// The machine that a line names: `leader`, or `follower` for the first other machine that runs.
+    /// Returns the machine that a word in the script means. `leader` is the current leader, and `follower` is the first other machine that
+    /// runs.
     fn who(&mut self, who: &str) -> Result<usize, String> {
         let leader = self.world.leader().ok_or("no node leads")?;
         if who == "leader" {
@@ -180,7 +185,7 @@ impl Stage {
         Err(format!("no {what} within {} s", PATIENCE_MS / 1000))
     }
 
-    /// Makes one attempt at this machine, or at the leader if `host` is `None`.
+    /// Sends a write once, to the machine `host`, or to the leader if `host` is `None`.
     fn ask(&mut self, host: Option<usize>, op: Op, patience_ms: u64) -> Option<Answer> {
         let id = RequestId { client: 7, sequence: self.sequence };
         self.world.ask(host, Request::Write { id, op }, patience_ms)

@@ -1,7 +1,10 @@
 //! A second project on the same cluster, with its own folder. A change in one project must not affect the other.
 //!
-//! Two checks test this. The first applies the log to a separate copy of the state: an entry for one project must not change the data of
-//! the other. The second runs when the cluster is at rest: each project must have the modules that its folder applied last.
+//! Two checks test this. The first check applies the log to a separate copy of the state. An entry for one project must not change the data
+//! of the other project. The second check runs when the cluster is at rest. Each project must then have the modules that the user applied
+//! last.
+//!
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
 use crate::{services::copies, world::World};
 use disco_core::{
@@ -65,7 +68,7 @@ fn project_of(command: &Command) -> Option<Project> {
     }
 }
 
-/// A project's script, keys and services. (Without `healthy`, which any entry may change.)
+/// Returns a project's script, keys and services. The field `healthy` of the services is left out, because any entry may change it.
 fn belongings(state: &State, project: &Project) -> impl PartialEq + use<> {
     let services = state.services.values().filter(|service| project.owns(&service.name));
     let services: Vec<_> = services.map(|s| (s.name.clone(), s.version, s.specs.clone(), s.replicas_by_hand, s.last_completed)).collect();
@@ -73,7 +76,7 @@ fn belongings(state: &State, project: &Project) -> impl PartialEq + use<> {
 }
 
 impl World {
-    /// A random change of the second project, as people make it.
+    /// Makes a random change in the second project, as a user would.
     pub fn whim_of_second(&mut self) {
         let name = second().full_name("web");
         let op = match self.rng.below(8) {
@@ -86,7 +89,7 @@ impl World {
         self.workload.admin.todo.push_back(op);
     }
 
-    /// Applies each project a last time. Two projects are applied alternately.
+    /// Applies each project for the last time. If there are two projects, applies them alternately, twice each.
     pub fn apply_last(&mut self) {
         self.apply_in(Project::FIRST);
         if self.options.projects {
@@ -106,7 +109,8 @@ impl World {
         self.workload.folders.insert(project, files);
     }
 
-    /// Names a project that has not carried out the modules that its folder applied last, or that does not exist.
+    /// Describes a project that does not exist, or that has not yet run the modules that the user applied last. `None` if there is no such
+    /// project.
     pub fn missing_modules(&self, state: &State) -> Option<String> {
         for (project, files) in &self.workload.folders {
             let Some(script) = state.script_of(project) else { return Some(format!("there is no project {project}")) };

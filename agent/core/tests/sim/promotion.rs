@@ -1,7 +1,11 @@
-//! One ending of a history: a node crashes together with the leader, just after it became a voter. Then only this node returns.
+//! One possible ending of a history (see `epilogue.rs`): just after a node has become a voter, this node and the leader crash together.
+//! Only the new voter restarts.
 //!
-//! Then two of three voters run, which is a majority. But the node that returned knows only the data on its disk. If its disk lacks the
-//! newest membership, the node does not know the other voter. It could learn this only from the old leader, which stays down.
+//! Two of the three voters then run, which is a majority, so they must elect a leader. But the restarted node knows only the data on its
+//! disk. If its disk lacks the newest membership, the node does not know the other running voter. It could learn of that voter only from
+//! the old leader, which stays down.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{
     counts::Count,
@@ -25,7 +29,7 @@ pub fn play_in(world: &mut World) {
     manage(world, VOTERS as u32);
     world.workload.grow(1);
     settle(world);
-    // If nodes joined by hand, there are several voters already, and this ending does not apply.
+    // Skip this ending if the cluster still has several voters. That happens if nodes have joined by hand.
     let alone = world.leader().and_then(|leader| world.consensus(leader)).is_some_and(|c| c.membership().voters.len() == 1);
     if alone {
         world.workload.grow(VOTERS as u32);
@@ -47,8 +51,8 @@ pub fn manage(world: &mut World, managers: u32) {
         .push_back(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })));
 }
 
-/// Waits until there are three voters and one follower has stored that. Returns the leader, and the other follower, which must crash
-/// and return.
+/// Waits until there are three voters and one follower has stored this membership on its disk. Returns the leader, and the other follower,
+/// which will crash and restart.
 fn wait_for_new_voter(world: &mut World) -> Option<(usize, usize)> {
     let end = world.now + FORMED_WITHIN_MS;
     let slow_ms = world.rng.below(SLOW_MS_MAX);
@@ -95,7 +99,7 @@ fn die(world: &mut World, leader: usize, comes_back: usize) {
         world.run_until(world.now + LOOK_EVERY_MS);
     }
     world.counts.add(Count::PromotedDied);
-    // If no provider made this machine, the leader cannot start it again.
+    // Restart the old leader here, because the new leader can restart only machines that a provider made.
     world.boot_later(leader);
 }
 

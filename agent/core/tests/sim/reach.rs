@@ -1,4 +1,7 @@
-//! Machines that can call others, but cannot be called: behind a NAT or a firewall.
+//! Simulates machines that can connect to other machines but accept no incoming connections, as behind a NAT or a firewall.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -14,9 +17,9 @@ use disco_core::model::{
     query::{Answer, Query, Request, View},
 };
 
-/// The other nodes must come to rest within this time. A voter that is lost or cannot be called keeps its seat for up to 60 s of it.
+/// The other nodes must come to rest within this time. It includes up to 60 s for which a lost or unreachable voter keeps its seat.
 const WITHOUT_WITHIN_MS: u64 = 150_000;
-/// After the start of a failed attempt to connect, the next one ends within this time.
+/// The maximum time from the start of a failed attempt to connect until the end of the leader's next attempt.
 const TESTED_AGAIN_MS: u64 = 6_000;
 
 impl World {
@@ -74,10 +77,10 @@ impl World {
     }
 }
 
-/// One ending of a history: a machine can no longer be called. The others must manage the cluster without it, the status must say so, and
-/// the machine must stay in the cluster.
+/// One possible ending of a history (see `epilogue.rs`): a machine no longer accepts connections. The other nodes must manage the cluster
+/// without that machine, and the status must report it as unreachable. The machine must stay in the cluster.
 pub fn play_in(world: &mut World) {
-    // Earlier faults end within this time. Their end would also end the new fault.
+    // Wait until the timers of earlier network faults have fired. Each timer heals the whole network, so it would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     let Some(leader) = world.leader() else { return };
     let voters = membership(world, leader).voters.len();
@@ -99,7 +102,7 @@ pub fn play_in(world: &mut World) {
     settle(world);
 }
 
-/// Whether the leader's status does not say that this machine's node is unreachable.
+/// True unless the leader's status reports this machine's node as unreachable.
 fn is_green(world: &mut World, host: usize) -> bool {
     let node = world.machines[host].identity.node;
     let Some(Answer::Read { view: View::Status(status), .. }) =

@@ -1,4 +1,7 @@
-//! Endings of a history in which data comes back: old disks, a copied disk, and members that were removed.
+//! Endings of a history (see `epilogue.rs`) in which outdated data reappears: disks are replaced with old backups, a disk is copied to a
+//! second machine, or removed members start again.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{
     counts::Count,
@@ -15,13 +18,14 @@ use disco_core::model::{
 };
 
 const ANSWER_MS: u64 = 4_000;
-/// Longer than a member waits for answers after its start, plus an election.
+/// How long the checks watch the cluster. This is longer than a starting member waits for answers, plus the time for an election.
 const WATCHED_MS: u64 = 14_000;
 const WITHIN_MS: u64 = 40_000;
 const WRITER: u64 = 3_000;
 const KEY: &str = "promised";
 
-/// All members but one get disks from before an acknowledged write. They are a majority, but must not elect one of themselves.
+/// Gives all members except one a backup of their disk from before an acknowledged write. The members with old disks are a majority, but
+/// must not elect a leader among themselves.
 pub fn disks_go_back(world: &mut World) {
     let nodes = *world.rng.pick(&[2, 3, 3, 5]).expect("not empty");
     manage(world, nodes.max(3));
@@ -36,7 +40,7 @@ pub fn disks_go_back(world: &mut World) {
     let keepers: Vec<usize> = members.iter().copied().filter(|host| votes(host) != has_one_voter).collect();
     let Some(keeper) = world.rng.pick(&keepers).copied() else { return };
     let backups: Vec<_> = members.iter().filter(|host| **host != keeper).map(|host| (*host, world.backup_of(*host))).collect();
-    // With the second write, the members store that the first one is committed.
+    // Write twice. With the second write, the members store on disk that the first write is committed.
     if !write(world, 1) || !write(world, 2) {
         return;
     }
@@ -66,7 +70,8 @@ pub fn disks_go_back(world: &mut World) {
     world.counts.add(if has_one_voter { Count::OldOnlyVoters } else { Count::OldMajorities });
 }
 
-/// A second machine starts with a copy of a node's disk. It must get no part in the cluster, and the status must name it while it runs.
+/// Starts a second machine with a copy of a node's disk. This machine must not take part in the cluster, and the status must report it as
+/// long as it runs.
 pub fn a_disk_is_doubled(world: &mut World) {
     let Some(state) = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state()) else { return };
     let hosts: Vec<usize> = state.nodes.keys().filter_map(|node| world.host_of(*node)).collect();
@@ -87,9 +92,12 @@ pub fn a_disk_is_doubled(world: &mut World) {
     world.counts.add(Count::CopiesNamed);
 }
 
-/// All removed members start again at once, with their last disks or with backups. They may be a majority of the voters that they know.
-/// If they can reach the cluster, none of them may lead. If they cannot, they may lead, but their status must name a problem. In both cases
-/// they must stop once they reach the cluster. The limit: a second cluster that has removed the real leader's node no longer misses it.
+/// Starts all removed members again at once, with their last disks or with backups. According to their outdated membership, they may be a
+/// majority of the voters. If they can reach the cluster, none of them may become a leader. If they are cut off, they may form a second
+/// cluster, but its status must report a problem. In both cases, they must stop once they reach the real cluster.
+///
+/// There is one exception. A second cluster may have removed the real leader's node from its own state. It then no longer tries to reach
+/// that node, so it need not report a problem or stop.
 pub fn removed_members_return(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let removed = world.replica(leader).expect("a leader runs").state().removed.clone();
@@ -110,7 +118,7 @@ pub fn removed_members_return(world: &mut World) {
         }
     }
     world.run_until(world.now);
-    // A member that knows no present manager cannot learn anything.
+    // Switch off the members that do not know the current leader, because they cannot learn that they were removed.
     let (back, strangers): (Vec<usize>, Vec<usize>) = back.into_iter().partition(|host| knows(world, *host, leader));
     strangers.into_iter().for_each(|host| world.switch_off(host));
     if back.is_empty() {
@@ -135,7 +143,7 @@ pub fn removed_members_return(world: &mut World) {
     history::close(world);
 }
 
-/// Whether the state on one machine names the other machine as a possible manager, and TLS works between them.
+/// Whether the state on `host` lists `other` as a possible manager with its current address, and TLS works between the two machines.
 fn knows(world: &World, host: usize, other: usize) -> bool {
     let machine = &world.machines[other];
     let record = world.replica(host).and_then(|replica| replica.state().nodes.get(&machine.identity.node));
@@ -149,7 +157,7 @@ fn write(world: &mut World, number: u8) -> bool {
     matches!(world.ask(None, Request::Write { id, op }, ANSWER_MS), Some(Answer::Written { .. }))
 }
 
-/// Whether a problem in the status of this machine contains the words.
+/// Whether the status of this machine has a problem whose text contains `words`.
 pub fn names(world: &mut World, host: usize, words: &str) -> bool {
     match world.ask(Some(host), Request::Read { stale: true, query: Query::Status }, ANSWER_MS) {
         Some(Answer::Read { view: View::Status(status), .. }) => status.problems.iter().any(|problem| problem.contains(words)),

@@ -1,4 +1,6 @@
 //! Runs many histories on several threads, and collects their results.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::{Count, Counts},
@@ -21,9 +23,9 @@ thread_local! {
     static PANICKED_AT: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// One of this many histories runs twice: both traces must be equal.
+/// One history in this many runs twice, to check that the simulation is deterministic: both runs must give the same trace.
 const TWICE_EVERY: u64 = 20;
-/// A long run prints its progress after each of this many histories.
+/// A long run prints its progress each time this many histories have finished.
 const SAID_EVERY: usize = 5_000;
 /// A run ends after this many failures, because further failures probably have the same cause.
 const FAILURES_MAX: usize = 100;
@@ -34,7 +36,7 @@ pub struct Run {
     pub origin: Origin,
     /// Seeds that run first.
     pub listed: Vec<u64>,
-    /// The first of the `seeds` seeds that run after the listed ones.
+    /// After the listed seeds, `seeds` consecutive seeds run. This is the first of them.
     pub start: u64,
     pub seeds: u64,
     pub until: Option<Instant>,
@@ -64,8 +66,8 @@ impl Results {
     }
 }
 
-/// Replaces the panic hook. A violation is a panic, and its text must be printed with the result of the history, not at the time of the
-/// panic.
+/// Replaces the panic hook with one that prints nothing. The checkers report a violation by panicking, and its text must be printed later,
+/// together with the result of the history.
 pub fn listen_to_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(|place| format!("{}:{}", place.file(), place.line()));

@@ -1,6 +1,9 @@
-//! One ending of a history: a service has a run each minute, while leaders die and clocks jump.
+//! One possible ending of a history (see `epilogue.rs`): a service is scheduled to run each minute, while leaders crash and clocks jump.
 //!
-//! No time may get two runs, and no two runs may go on at the same time. In the quiet minutes at the end, each time must get its run.
+//! The service must never run twice for the same scheduled time, and two runs must never overlap. In the last minutes, which have no
+//! faults, the service must run at every scheduled time.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{
     clock::wall,
@@ -25,12 +28,12 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: i64 = 3_600_000;
 const STORM_MS: u64 = 3 * MINUTE_MS;
 const QUIET_MINUTES: u64 = 2;
-/// How late a run may begin: the cluster's time may be wrong by as much.
+/// How late a run may begin. The cluster's time may be wrong by this much.
 const LATE_MS: u64 = 15_000;
 /// By how much clocks are wrong.
 const LEAPS_MS: [i64; 6] = [0, 0, 5 * 60_000, -5 * 60_000, HOUR_MS, 300 * 24 * HOUR_MS];
 
-/// The program of this service ends by itself, and runs each minute.
+/// Changes a spec so that the service runs each minute and is not restarted when its program ends.
 pub fn schedule(spec: ServiceSpec) -> ServiceSpec {
     let schedule = Some(Box::new(Schedule { cron: "* * * * *".into(), zone: None, overlap: false }));
     ServiceSpec { schedule, restart: Restart { policy: RestartPolicy::Never, ..spec.restart }, ..spec }
@@ -51,11 +54,12 @@ pub fn play_in(world: &mut World) {
     }
     world.hosts().into_iter().for_each(|host| world.set_clock(host, 0));
     settle(world);
-    // A run that began late may still go on at the next minute, which is then left out.
+    // Wait one minute before checking. A run that began late may still be active at the next scheduled time, and the cluster then skips
+    // that time.
     seen.watch(world, MINUTE_MS);
     let began = wall(world.now, 0);
     seen.watch(world, QUIET_MINUTES * MINUTE_MS + LATE_MS);
-    // A wrong clock may have shown one of these times before. Then it had its run at that moment.
+    // A wrong clock may have shown one of these minutes earlier. In that case, the run for that minute happened then, which also counts.
     let minutes = (1..=QUIET_MINUTES).map(|minute| (began / MINUTE_MS + minute) * MINUTE_MS);
     for minute in minutes {
         assert!(

@@ -1,8 +1,8 @@
-//! Simulated scripts. The text `web 3 a … redis,data;all every b … -` declares two services. Calls of a script take time, may fail, and may
-//! write too late.
+//! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services that is separated by `;`. For example,
+//! `web 3 a … redis,data;all every b … -` declares the services `web` and `all`. Calls of a script take time and may fail.
 //!
-//! A hook's write contains the term in which the hook ran. Some writes are sent late, when another leader may have been elected. A write
-//! may take effect only in an entry of its own term.
+//! Each write of a hook contains the term in which the hook ran. Some writes are delayed, so another leader may have been elected before
+//! they arrive. A write may take effect only in a log entry of the same term.
 
 use crate::{
     calls::Caller,
@@ -36,15 +36,16 @@ pub const FENCED: &str = "term";
 pub const DECLARED: &str = "declared";
 /// A service that is not in any declaration: only hooks create it.
 const EXTRA: &str = "extra";
-/// In the text of a script: the service runs a program of the node.
+/// In the text of a script, this word means that the service has no container and runs a program of the node.
 const NO_CONTAINER: &str = "-";
-/// In the text of a script: files from beside it.
+/// In the text of a script, this word means that the container mounts local files from the script's folder.
 const FILES: &str = "./files";
 /// The functions that the script registers, in this order.
 const REGISTERED: [Count; 3] = [Count::TimersFired, Count::EventsHeard, Count::KeyChangesHeard];
 
-/// Writes random modules. If `wild`, they may contain a program that does not run. Otherwise all services run the program `final`, which no
-/// earlier modules contained. `containers`: some services have an image, and some of these also volumes.
+/// Writes random modules. If `wild` is set, services may get a program that always fails. Otherwise all services get the program `final`,
+/// which differs from the programs in all earlier modules. If `containers` is set, some services have an image, and some of those services
+/// also have volumes.
 fn write(rng: &mut Rng, wild: bool, project: &Project, containers: bool) -> BTreeMap<String, String> {
     let mut lines = Vec::new();
     // Only the first project has the service `all`, because it uses a fixed port.
@@ -70,7 +71,8 @@ fn write(rng: &mut Rng, wild: bool, project: &Project, containers: bool) -> BTre
     BTreeMap::from([("cluster.js".to_string(), lines.join(";"))])
 }
 
-/// An image and up to two volumes, like `redis,data`, or nothing. One image also gets files from beside the script.
+/// Returns the text for a random container: an image and up to two volumes, like `redis,data`, or `NO_CONTAINER`. The image `postgres:17`
+/// also gets local files.
 fn container(rng: &mut Rng) -> String {
     if rng.chance(200) {
         return NO_CONTAINER.into();
@@ -236,7 +238,7 @@ impl World {
         }
     }
 
-    /// Simulates a person who runs `disco eval` or `disco plan`, which change nothing.
+    /// Simulates a user who runs `disco eval` or `disco plan`, which change nothing.
     pub fn ask_script(&mut self) {
         let to = self.any_host();
         let request = match self.rng.below(2) {

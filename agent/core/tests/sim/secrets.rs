@@ -1,7 +1,10 @@
-//! Secrets: the administrator sets them at random moments, and two services need one each.
+//! Simulates secrets. The administrator sets them at random moments, and two services each need one secret.
 //!
-//! A node may get only the secrets that its own tasks need. No log entry, snapshot or log line may contain a value. When the cluster is at
-//! rest, each task has been started with the newest value.
+//! A node may get only the secrets that its own tasks need. No log entry, snapshot or log line may contain a secret in plain text. When the
+//! cluster is at rest, each task must have been started with the newest value of its secret.
+//!
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{counts::Count, mutants::Mutant, world::World};
 use disco_core::{
@@ -18,7 +21,7 @@ use disco_core::{
     },
 };
 
-/// Each value begins with this text. No other data contains its first letter.
+/// The prefix of each secret's value. Its first character occurs in no other data, so that the checks can search for it.
 const MARK: &str = "\u{7f}secret";
 /// The services of the first project that need a secret, and the secret's name.
 const USERS: [(&str, &str); 2] = [("web", "token"), ("db", "password")];
@@ -58,7 +61,7 @@ impl World {
         }
     }
 
-    /// Sets or removes a secret, as a person does.
+    /// Sets or removes a secret, as a user does.
     pub fn whim_of_secrets(&mut self) {
         let name = self.rng.pick(&USERS).expect("not empty").1;
         if self.rng.chance(800) {
@@ -99,8 +102,8 @@ impl World {
         self.machines[host].runtime.secrets.insert(order.number, secrets);
     }
 
-    /// A running task that was not started with the newest value of its secret. A task of an earlier version may keep the old value,
-    /// because perhaps no node can run the new version.
+    /// Describes a running task that was not started with the newest value of its secret, if there is one. A task of an earlier version may
+    /// keep the old value, because it is possible that no node can run the new version.
     pub fn missing_secrets(&self, state: &State, leader: usize) -> Option<String> {
         let secrets = state.secrets.iter().flatten();
         let sealer = Sealer::new(&self.machines[leader].disk.keyring.as_ref()?.secrets_key);
@@ -121,7 +124,7 @@ impl World {
         Some(format!("task {} runs with an old secret", number.0))
     }
 
-    /// A mutant: the API also sends a node the secrets that it has sent to the node before.
+    /// A mutant: the API adds the secrets from the previous orders, which may have gone to another node.
     pub fn mix_up_secrets(&mut self, orders: &mut Orders) {
         if self.mutant == Some(Mutant::SecretsOfOthers) {
             let sent = std::mem::replace(&mut self.workload.secrets_sent, orders.secrets.clone());

@@ -1,7 +1,10 @@
-//! Links between services: which tasks a node's connections may reach, and who may connect to the tasks of a node.
+//! Checks links between services: which tasks a node's connections may reach, and which services may connect to the tasks of a node.
 //!
-//! The simulation carries no connections. It follows the tables that say which ones exist, as the process `discod links` does. At rest, it
-//! compares each table with the processes that really run, and with the links that were declared for them.
+//! The simulation has no real connections. It only stores each node's table of links, which the process `discod links` would use to forward
+//! connections. When the cluster is at rest, the checks compare each table with the tasks that really run, and with the links that were
+//! declared for those tasks.
+//!
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
 use crate::{counts::Count, mutants::Mutant, world::World};
 use disco_core::{
@@ -16,9 +19,9 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The services that call others, and the names of those others.
+/// Each pair is a service and the service that it calls.
 const LINKS: [(&str, &str); 2] = [("web", "db"), ("all", "web")];
-/// Services that run this program have no links. So links come and go with the updates.
+/// A service has no links while it runs this program. So updates add and remove links.
 const CALLS_NOTHING: &str = "b";
 
 /// Lets some declared services call others.
@@ -32,7 +35,7 @@ pub fn declare(declaration: &mut Declaration) {
 
 /// Whether simulated scripts can declare this link. Both names are full names.
 fn is_ever_declared(caller: &Caller) -> bool {
-    // A service of `disco run` has the links of the declared one.
+    // A service that `disco run` has made has the same links as the declared service from which it was derived.
     let short = |name: &str| single_of(name).unwrap_or(name).rsplit('/').next().unwrap_or_default().to_owned();
     let project = |name: &str| name.rsplit_once('/').map(|(project, _)| project.to_owned());
     project(&caller.service) == project(&caller.target)
@@ -40,7 +43,7 @@ fn is_ever_declared(caller: &Caller) -> bool {
 }
 
 impl World {
-    /// The daemon has a new table for the process that carries the connections.
+    /// Checks and stores a new table that the daemon sends to the process `discod links`.
     pub fn links_ordered(&mut self, host: usize, mut table: LinkTable) {
         self.counts.add(Count::LinkTables);
         self.note(47, host as u64, || format!("n{host} has the links {table:?}"));

@@ -1,7 +1,10 @@
-//! Random changes of services, as people make them, and checks of the services once the cluster is at rest.
+//! Random changes of services, as users make them, and checks of the services once the cluster is at rest.
 //!
-//! At rest, exactly the declared copies run. A copy may be missing only if no node has room for it. To check this, this file computes the
-//! room on the nodes from the records alone, without the plan's code.
+//! When the cluster is at rest, exactly the declared copies must run. A copy may be missing only if no node has room for it. To check this
+//! independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{counts::Count, rng::Rng, world::World};
 use disco_core::{
@@ -27,7 +30,7 @@ const NAMES: [&str; 3] = ["web", "db", "all"];
 pub type Placement = Vec<(TaskNumber, NodeId, u64)>;
 
 impl World {
-    /// A random change of the services, as people make it.
+    /// A random change of the services, as a user would make it.
     pub fn whim(&mut self) {
         let hosts = self.hosts();
         let host = self.rng.pick(&hosts).copied().unwrap_or_default();
@@ -66,7 +69,7 @@ impl World {
         }
     }
 
-    /// Applies the last modules, whose services can all run and differ from earlier ones. Ends all drains.
+    /// Applies the final modules, which give every service a new version with a working program. Also ends the draining of all nodes.
     pub fn settle_services(&mut self) {
         if self.options.services {
             self.set_secrets();
@@ -98,7 +101,7 @@ impl World {
             return Some(missing);
         }
         for service in state.services.values().filter(|service| service.spec().schedule.is_none()) {
-            // A service of `disco run` ends with its program.
+            // A service that `disco run` has made must be removed when its program ends.
             let remains = single_of(&service.name).map(|_| format!("service {} is not removed", service.name));
             match remains.or_else(|| missing_of(state, service)) {
                 Some(_) if is_blocked(state, service) => *blocked += 1,
@@ -146,7 +149,8 @@ fn takes(node: &NodeRecord, spec: &ServiceSpec) -> bool {
     node.state == NodeState::Ready && spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
-/// Whether the service rightly has fewer new copies than wanted: no node has room for one more, not even if an old copy ended.
+/// Whether the service has a valid reason to have fewer new copies than wanted: no node has room for another copy, even if an old copy
+/// ended.
 fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     let has_room = |without| state.nodes.values().any(|node| suits(state, service, node, without));
     let is_right = |task: &TaskRecord| match task.version == service.version {
@@ -158,7 +162,7 @@ fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     steady && !too_many && service.spec().replicas != Replicas::EveryNode && !has_room(None)
 }
 
-/// Whether this node has room for one more copy. `without`: this task counts as ended.
+/// Whether this node has room for one more copy of the service. The task `without` is treated as if it had ended.
 pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without: Option<TaskNumber>) -> bool {
     let spec = service.spec();
     let tasks = || state.tasks.values().filter(|task| task.node == node.id && Some(task.number) != without);
@@ -170,7 +174,8 @@ pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without:
     takes(node, spec) && fits && has_volumes_for(state, service, node)
 }
 
-/// Whether all volumes of the service are on this node or nowhere, and no other service that has given one up still uses it.
+/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, no old task
+/// of another service may still use one of the volumes after that service has stopped declaring it.
 fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) -> bool {
     let needs = |name: &str| service.spec().data().any(|needed| needed == name);
     let keeps = |task: &TaskRecord| {

@@ -1,7 +1,9 @@
 //! The simulated runtime of a machine, and checks of its tasks.
 //!
-//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops for good, and
-//! sometimes when its machine restarts.
+//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops permanently,
+//! and sometimes when its machine restarts.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     containers::Stock,
@@ -24,7 +26,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The program that never stays up.
+/// The name of a program that always fails soon after its start.
 pub const BROKEN: &str = "broken";
 
 /// A machine's tasks: the records on its disk and the running processes.
@@ -38,14 +40,15 @@ pub struct Runtime {
     pub paused: BTreeSet<TaskNumber>,
     /// Tasks that must not run on this machine, according to a leader.
     unwanted: BTreeSet<TaskNumber>,
-    /// The newest life of the daemon (`Machine::life`) in which it got orders from a leader.
+    /// The last daemon process (`Machine::life`) that got orders from a leader.
     spoken_to: u64,
     /// The orders that are stored on its disk.
     pub assignment: Option<Orders>,
     /// The secrets with which each task was started last.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     pids: u32,
-    /// The log index of the newest orders that the daemon accepted, or of the state from which it read its orders.
+    /// The log index of the newest orders that the daemon accepted. A manager reads its orders from its own state, so for a manager this is
+    /// the index of that state.
     orders_index: u64,
     /// The first orders that were stored, for a mutant.
     first_assignment: Option<Orders>,
@@ -53,9 +56,9 @@ pub struct Runtime {
     earlier: VecDeque<Vec<TaskOrder>>,
     pub stock: Stock,
     pub patients: BTreeMap<TaskNumber, Patient>,
-    /// The table that the process for links follows. This process outlives the daemon.
+    /// The table of the process `discod links`, which outlives the daemon.
     pub links: LinkTable,
-    /// Why the daemon ends these tasks, if they have failed.
+    /// The tasks that are being stopped because they have failed, each with the reason.
     pub failures: BTreeMap<TaskNumber, String>,
     pub lease: RunnersLease,
 }
@@ -70,7 +73,7 @@ impl Runtime {
 }
 
 pub enum TaskStep {
-    /// A child process is about to start the program. It was created in this life of the daemon.
+    /// A child process is about to start the program. The number identifies the daemon process that created the child (`Machine::life`).
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
     Ends(TaskNumber, u32, Exit),
@@ -80,8 +83,8 @@ pub enum TaskStep {
     Lapses(TaskNumber, u32),
     /// The process with this pid is checked.
     Checks(TaskNumber, u32),
-    /// The fetch of the image with this name has ended. It began in this life of the daemon. With a version, the image is for the service's
-    /// next version, and not for the task itself.
+    /// The download of the image with this name has ended. The first number identifies the daemon process that began it (`Machine::life`).
+    /// If a version is given, the image is for that future version of the service, and not for the task itself.
     Fetched(u64, TaskNumber, String, Option<u64>),
 }
 
@@ -110,7 +113,7 @@ impl World {
         }
         self.counts.add_many(Count::TasksAdopted, runtime.running.len() as u64);
         inputs.push(Input::TasksFound { orders: runtime.records.values().filter(|_| !blind).cloned().collect() });
-        // The result of the last check may have been lost with the previous daemon.
+        // Report passed health checks again, because the previous daemon may have ended before it handled the result.
         inputs.extend(passed.into_iter().map(|number| Input::Task { number, event: TaskEvent::Checked { failure: None } }));
         for input in inputs {
             self.at(self.now, Event::Tell { host, life, input });
@@ -139,7 +142,8 @@ impl World {
             TaskCall::Start { order, secrets, .. } => {
                 let number = order.number;
                 self.started_with(host, &order, secrets);
-                // A lost manager with volumes stays in the cluster, and its tasks run again if it returns.
+                // A machine that the user gave up must not start tasks, unless it is still in the cluster. A lost manager stays in the
+                // cluster if it has volumes, and its tasks run again if it returns.
                 let node = self.machines[host].identity.node;
                 let is_known = self.checkers.machines.state().is_some_and(|state| state.nodes.contains_key(&node));
                 let is_out = self.machines[host].given_up && !is_known;
@@ -221,7 +225,7 @@ impl World {
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
                 let runtime = &mut self.machines[host].runtime;
-                // The checks of volumes must find this mutant.
+                // With this mutant, skip the assertion below, so that the checks of volumes have to find the mutant.
                 if self.mutant == Some(Mutant::VolumeInUseTwice) && runtime.running.contains_key(&number) {
                     return;
                 }
@@ -287,7 +291,7 @@ impl World {
             }
         };
         self.note(41, number.0, || format!("n{host} task {}: {event:?}", number.0));
-        // If the daemon does not run, it learns this at its next start, when it reads its disk.
+        // If the daemon is not running, this event is dropped. The daemon then learns the task's state from the disk at its next start.
         let life = self.machines[host].life;
         self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Task { number, event } });
     }
@@ -329,7 +333,8 @@ impl World {
             return;
         }
         runtime.orders_index = orders.index;
-        // Tasks that must not run here, and tasks that were ordered here before and are not in the new orders.
+        // Remember the tasks that must not run here: those that the new orders mark as unwanted, and earlier tasks that the new orders
+        // omit.
         let wanted = |number: &TaskNumber| orders.tasks.iter().any(|o| o.number == *number && o.wanted);
         let known = runtime.records.keys().copied().chain(orders.tasks.iter().map(|o| o.number));
         let moved: Vec<TaskNumber> = known.filter(|number| !wanted(number)).collect();
@@ -343,7 +348,7 @@ impl World {
         runtime.first_assignment.get_or_insert(orders);
     }
 
-    /// Records that the leader's own node has orders from a leader, because it reads them from its own state.
+    /// Records that the leader's own node has current orders. The leader reads its orders directly from its state.
     pub fn hears_itself(&mut self, host: usize) {
         self.machines[host].runtime.spoken_to = self.machines[host].life;
     }

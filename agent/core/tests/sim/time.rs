@@ -1,5 +1,5 @@
-//! Checks decisions that depend on time while clocks are wrong. No machine may be replaced too early, no expired token may admit a node,
-//! and the cluster's time must advance.
+//! Checks that time-based decisions stay correct while clocks are wrong. No machine may be replaced too early, no expired token may admit a
+//! node, and the cluster's time must advance.
 //!
 //! The simulation knows the real time. When the first member applies a log entry, the checker compares the entry with the real time.
 
@@ -19,20 +19,20 @@ use disco_core::model::{
 };
 use std::{collections::BTreeMap, rc::Rc};
 
-/// From this kind of command on, the cluster's time can go back, and clients are forgotten by age.
+/// Once this kind of command is allowed, the cluster can set its time back, and it forgets clients by their age.
 pub const KIND_OF_TIME: u32 = 6;
 /// The maximum time in which new entries may all have the same time stamp.
 const STILL_MS_MAX: u64 = 15_000;
-/// Clocks that differ by at most this much show the same time. Messages and entries may be late by as much.
+/// Clocks that differ by at most this much are treated as equal. Messages and entries may be delayed by the same amount.
 const SAME_MS: u64 = 20_000;
-/// The maximum time between the writing of an entry and its commit: a leader may lack a majority for a while.
+/// The maximum time between the writing of an entry and its commit. It is long, because a leader may lack a majority for a while.
 const UNDECIDED_MS_MAX: u64 = 60_000;
 /// A wait may have begun this much earlier than the checker noticed, because processes and disks are slow.
 const LATE_MS: u64 = 500;
 /// Clocks run up to 5 % too fast. So a wait is long enough if it lasted this percentage of the required time.
 const ENOUGH: u64 = 94;
-/// The lifetime of a short-lived token, and how much later it must have expired: a restart of all nodes may lose a part of the
-/// measured time.
+/// The lifetime of a short-lived token, and the extra time after which the token must certainly be refused. The extra time is needed
+/// because a restart of all nodes may lose a part of the time that they have measured.
 const SHORT_TTL_MS: u64 = 1_000;
 const EXPIRED_AFTER_MS: u64 = 9_000;
 /// The time between two checks for a leader.
@@ -95,7 +95,7 @@ impl World {
         }
         let Some(replica) = self.replica(host) else { return };
         let new: Vec<u64> = replica.state().instances.keys().map(|operation| operation.index).collect();
-        // The state ignores the stamp of a repeated request, so later stamps need not pass it.
+        // The state ignores the time stamp of a repeated request, so later stamps may be lower than that stamp. Use the state's own stamp.
         let stamp_ms = replica.state().stamp_ms;
         if let Some((newest, _)) = self.times.newest.as_mut().filter(|_| !entries.is_empty()) {
             *newest = stamp_ms.min(*newest);
@@ -105,7 +105,8 @@ impl World {
         }
     }
 
-    /// Until their upgrade is finished, clusters of earlier releases follow their leader's clock.
+    /// Whether the cluster's time is protected against wrong clocks. Until its upgrade is finished, a cluster of an earlier release simply
+    /// follows its leader's clock.
     fn keeps_time(&self, host: usize) -> bool {
         !self.options.older_build || self.replica(host).is_some_and(|replica| replica.state().allows(KIND_OF_TIME))
     }
@@ -141,7 +142,7 @@ impl World {
         self.checkers.time_went_back = true;
     }
 
-    /// What is wrong with the cluster's time, if all clocks are right.
+    /// If all clocks are right but the cluster's time is still ahead of them, returns a description of this problem.
     pub fn missing_time(&self, leader: usize) -> Option<String> {
         if !self.keeps_time(leader) {
             return None;
@@ -151,7 +152,8 @@ impl World {
         (all_right && stamp > right + SAME_MS).then(|| format!("the cluster's time is {} s ahead of all clocks", (stamp - right) / 1000))
     }
 
-    /// Whether most of the recent voters had clocks that showed this time when the entry may have been written.
+    /// Whether a majority of the voters had clocks that showed about the time `stamp`. The exact moment when the entry was written is
+    /// unknown, so recent sets of voters and recent clock settings also count.
     fn most_show(&self, stamp: u64) -> bool {
         let shows = |member: &&MemberId| {
             let Some(machine) = self.machines.iter().find(|machine| machine.disk.durable.member == Some(**member)) else { return true };
@@ -166,10 +168,10 @@ impl World {
         let Some(state) = self.replica(host).map(|replica| replica.state()) else { return };
         let (Some(after_ms), Some(instance)) = (state.settings.replace_after_ms, state.instances.get(&operation)) else { return };
         if instance.desired != InstanceDesired::Terminated {
-            // `apply` refused the command, because the node had returned or a person had asked for more nodes.
+            // `apply` refused the command, because the node had returned or a user had asked for more nodes.
             return;
         }
-        // The node may have joined at the moment of this decision. Then the time since the launch counts.
+        // The node may have joined just when the leader decided to replace its machine. In that case, measure the wait from the launch.
         let node = instance.node.and_then(|node| state.nodes.get(&node)).filter(|node| node.state != NodeState::Joining);
         let since = match node {
             Some(node) => self.times.away.get(&node.id),

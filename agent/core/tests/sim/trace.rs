@@ -1,7 +1,9 @@
-//! Records the events of a history, as a hash that two runs can compare and as lines that people can read.
+//! Records the events of a history in two forms: a hash for comparing two runs, and human-readable lines.
 //!
-//! The hash covers every event, so two runs of one seed that differ anywhere end with different hashes. Lines take far more time than the
-//! hash. So they are made only on request: a failed seed runs again with lines.
+//! The hash covers every event, so two runs of one seed that differ anywhere end with different hashes. Formatting the lines takes far more
+//! time than hashing, so lines are off by default. When a seed fails, the simulator runs it again with lines.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use disco_core::model::io::Input;
 use std::collections::VecDeque;
@@ -34,7 +36,8 @@ impl Trace {
         self.hash = (self.hash.rotate_left(5) ^ value).wrapping_mul(0x0100_0000_01b3_0d6b);
     }
 
-    /// Hashes only the length, the beginning and the end. A difference in the middle soon leads to other differences.
+    /// Hashes only the length, the beginning and the end of `bytes`. That is enough, because a difference in the middle soon changes later
+    /// events.
     pub fn mix_bytes(&mut self, bytes: &[u8]) {
         self.mix(bytes.len() as u64);
         let tail = &bytes[bytes.len().saturating_sub(16)..];

@@ -1,5 +1,5 @@
-//! Tests two builds in one cluster. The machines get the newer build one after the other. Meanwhile the log must not contain commands that
-//! the older build cannot read.
+//! Simulates an upgrade, during which two builds run in one cluster. The machines get the newer build one after the other. Meanwhile the
+//! log must not contain commands that the older build cannot read. A new program is *on trial* until it is confirmed.
 
 use crate::{
     counts::Count,
@@ -22,7 +22,8 @@ const DOWN_MS: (u64, u64) = (10, 400);
 const TRIAL_MS: (u64, u64) = (500, 5_000);
 
 impl World {
-    /// The program of a new machine: the newest one that runs in the cluster.
+    /// The program for a new machine, identified by the newest kind that it knows. A new machine gets the newest program that runs in the
+    /// cluster.
     pub fn newest_program(&self) -> u32 {
         let first = if self.options.older_build { KINDS_BEFORE_CEILING } else { KINDS_KNOWN };
         let running = (0..self.machines.len()).filter(|host| self.is_up(*host)).map(|host| self.machines[host].kinds_known);
@@ -42,7 +43,8 @@ impl World {
         self.later(DOWN_MS, Event::Boot { host });
     }
 
-    /// Chooses the program that a machine starts. A program on trial is started only once.
+    /// Chooses the program that a machine starts. A program on trial is started only once. At the next start, the previous program runs
+    /// again.
     pub fn choose_program(&mut self, host: usize, life: u64) {
         let machine = &mut self.machines[host];
         match &mut machine.trial {
@@ -65,7 +67,8 @@ impl World {
         self.input(host, Input::Confirmed);
     }
 
-    /// A person upgrades the nodes that have missed an upgrade, but only those that the status names.
+    /// Simulates a user who upgrades the nodes that have missed an upgrade. The user upgrades a node only if the status reports it as
+    /// outdated.
     pub fn upgrade_named_nodes(&mut self) {
         let Some(node) = self.leader().and_then(|leader| outdated(self.replica(leader)?.state())) else { return };
         let (words, host) = (format!("node {} runs an older program", node.name), self.host_of(node.id));
@@ -76,8 +79,8 @@ impl World {
         }
     }
 
-    /// The reason why the cluster is not at rest, if a node has missed an upgrade, or if every node runs the newer build but the upgrade
-    /// is not finished.
+    /// Returns the reason why the upgrade is not complete, if there is one. Either a node has missed the upgrade, or every node runs the
+    /// newer build but the ceiling has not been raised.
     pub fn missing_upgrade(&self, leader: usize) -> Option<String> {
         let state = self.replica(leader)?.state();
         if let Some(node) = outdated(state) {

@@ -1,4 +1,7 @@
 //! The users of the cluster: clients (`clients.rs`), one administrator, and thieves that use another node's token.
+//!
+//! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
+//! checkers must find (`mutants.rs`).
 
 use crate::{
     calls::{Caller, shown},
@@ -40,7 +43,7 @@ pub struct Workload {
     /// The number of nodes that the administrator last requested.
     pub target: u32,
     pub guests: Guests,
-    /// The secrets of tokens, and for how many keys each is valid.
+    /// The secret of each token, and the number of different keys that may join with the token.
     pub tokens: BTreeMap<String, u32>,
     pub values: u64,
     /// Certificate and key of every CA that was ever requested, in the order of the requests.
@@ -56,7 +59,7 @@ pub struct Workload {
     pub quiet: bool,
     /// The number of services for which no node has room while the cluster is at rest.
     pub blocked: u64,
-    /// The modules that each project's folder applied last, at the end of the history.
+    /// The final modules that the user has applied for each project.
     pub folders: crate::projects::Folders,
     /// The secrets in the last orders that any node got, for a mutant.
     pub secrets_sent: disco_core::model::secret::NodeSecrets,
@@ -95,7 +98,8 @@ impl Workload {
         workload
     }
 
-    /// Removes all requests of the administrator, because in a play only the play's lines make requests.
+    /// Removes all requests of the administrator. A scripted scenario (`plays.rs`) needs this, because only its own steps may make
+    /// requests.
     pub fn quiet(&mut self) {
         self.admin.todo.clear();
         self.target = 1;
@@ -141,7 +145,7 @@ impl Workload {
         self.is_of(keyring, ca) || keyring.next.as_ref().is_some_and(|next| next.ca == ca && next.ca_key == *key)
     }
 
-    /// Whether the keyring's main key belongs to a CA that was requested later.
+    /// Whether the keyring's main key belongs to a CA that was requested later than `ca`.
     pub fn is_past(&self, keyring: &Keyring, ca: &[u8]) -> bool {
         self.ca_keys[self.age_of(ca) + 1..].iter().any(|(_, key)| keyring.ca_key == *key)
     }
@@ -158,7 +162,8 @@ impl Workload {
         self.clients.iter().all(|client| client.current.is_none())
     }
 
-    /// The last requests before the cluster must come to rest: the number of nodes, and limits that allow it.
+    /// Queues the last requests before the cluster must come to rest: the final number of nodes, and limits that are high enough to reach
+    /// it.
     pub fn settle(&mut self, nodes: u32, launched: u32) {
         self.patient = true;
         self.max_launches = launched + 40;
@@ -181,10 +186,11 @@ impl World {
         self.at(100, Event::Admin);
     }
 
-    /// A random running machine, because a person tries one address after the other until a machine answers.
+    /// Returns a random running machine. It is always a running one, because a real user tries one address after the other until a machine
+    /// answers.
     pub fn any_host(&mut self) -> Option<usize> {
         let hosts: Vec<usize> = (0..self.machines.len()).filter(|host| self.machines[*host].running().is_some()).collect();
-        // Workers cannot forward a person's request. So people often ask a manager that answered before.
+        // Prefer managers. Workers cannot forward a user's request, so real users often ask a manager that has answered before.
         let managers: Vec<usize> = hosts.iter().copied().filter(|host| self.consensus(*host).is_some()).collect();
         let among = if !managers.is_empty() && self.rng.chance(500) { &managers } else { &hosts };
         self.rng.pick(among).copied()
@@ -331,12 +337,13 @@ impl World {
         self.later((50, 600), Event::Admin);
     }
 
-    /// Tries to join with a token that was used before: a thief with its own key, or a joining node with the same key that did not get its
-    /// answer.
+    /// Tries to join with a token that was used before. The caller is either a thief with its own key, or the original node, which repeats
+    /// its request because it got no answer.
     fn steal(&mut self) {
         let known =
             |host: &usize| self.leader().and_then(|leader| self.replica(leader)?.state().nodes.get(&self.machines[*host].identity.node));
-        // A node that is joining or lost may use its token again. So another machine may try the same.
+        // Prefer the tokens of joining and lost nodes. These nodes may use their token again, so a thief has the best chance with these
+        // tokens.
         let away: Vec<usize> = self
             .hosts()
             .into_iter()

@@ -2,6 +2,8 @@
 //!
 //! All random numbers depend only on the seed, so a seed always gives the same history. An event for a process contains the number of the
 //! process (`Machine::life`). Events for an earlier process are dropped, and events for a paused process wait.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     authority::Authority,
@@ -55,9 +57,9 @@ pub struct World {
     pub workload: Workload,
     pub calls: BTreeMap<u64, Call>,
     pub next_id: u64,
-    /// The result of the last call by a play, or by the person at the end of a history. `Some(None)`: there was no answer.
+    /// The result of the last call that a scripted scenario or the simulated user made with `ask`. `Some(None)`: there was no answer.
     pub heard: Option<Option<Answer>>,
-    /// The machine that a person asked to continue without the majority.
+    /// The machine that the user has asked to continue alone after the loss of a majority.
     pub recovering: Option<usize>,
     pub mutant: Option<Mutant>,
     queue: BTreeMap<(u64, u64), Box<Event>>,
@@ -68,7 +70,7 @@ pub struct World {
 #[derive(Clone, Copy, Debug)]
 pub struct Origin {
     pub seed: u64,
-    /// If set, the history has the mix of faults that this mutant needs.
+    /// If set, the history uses the mix of faults that reveals this mutant.
     pub mix: Option<Mutant>,
     pub mutant: Option<Mutant>,
 }
@@ -108,12 +110,13 @@ pub enum Event {
         id: u64,
         call: disco_core::model::io::ProviderCall,
     },
-    /// A request reaches the certificate authority. The numbers are its host, the host's life, and the id of the call.
+    /// A request reaches the certificate authority. The numbers are the sending machine, its process (`Machine::life`), and the id of the
+    /// call.
     Authority(usize, u64, u64, CertificateCall),
     Boot {
         host: usize,
     },
-    /// The program on this machine is confirmed.
+    /// The new program on this machine is confirmed, which completes the machine's upgrade.
     Confirm {
         host: usize,
         life: u64,
@@ -277,7 +280,7 @@ impl World {
         self.now = self.now.max(until);
     }
 
-    /// Handles the events that waited for a process that hung. That process was ended, and another one may run now.
+    /// Requeues the events that were waiting for a hanging process. Called when that process is ended, because a new process may now start.
     fn release_waiting(&mut self) {
         for ((_, number), event) in self.queue.split_off(&(FOR_EVER, 0)) {
             self.queue.insert((self.now, number), event);

@@ -162,7 +162,8 @@ fn a_leaders_report_that_a_node_is_alive_does_not_end_draining() {
     log.token("t", HOUR, 1);
     log.join("t", joiner(2));
     let node = NodeId(2);
-    // The leader's observation and the person's request may enter the log in any order. In both cases, the person's request decides.
+    // The leader's report that the node is alive may be outdated by the user's request to begin or end draining. In both cases below, the
+    // user's request decides the node's state.
     for (drain, seen, comes_to) in [(true, NodeState::Ready, NodeState::Draining), (false, NodeState::Draining, NodeState::Ready)] {
         log.apply(Command::NodeState { node, state: NodeState::Lost, reason: "silent for 6.0 s".into() });
         log.apply(Command::NodeDrain { node, drain });

@@ -14,7 +14,8 @@ fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// The names of nodes may get the first digits of their ids, so these ids differ there.
+/// If two nodes want the same name, the first digits of a node's id are appended to its name. So these helpers shift each id to the left,
+/// which makes the ids differ in their first digits.
 impl Log {
     fn admit(&mut self, id: u64, name: &str, allowed: &TokenLabels) {
         let token = format!("t{id}");
@@ -55,7 +56,7 @@ fn the_name_of_a_lost_node_is_free_for_its_successor() {
     log.becomes(2, NodeState::Lost);
     log.admit(4, "web", &TokenLabels::new());
     assert_eq!((log.name(2), log.name(3), log.name(4)), ("web-0002", "web-0003", "web"));
-    // The old one comes back, and its configuration still has the old name.
+    // The lost node 2 returns. Its configuration still has the name `web`, which now belongs to node 4.
     log.becomes(2, NodeState::Ready);
     log.describe(2, "web", &[]);
     assert_eq!((log.name(2), log.name(4)), ("web-0002", "web"));

@@ -53,7 +53,7 @@ pub enum ConfigError {
 }
 
 impl ConfigError {
-    /// Takes the parser's message without its quote of the faulty line: that line may contain the token.
+    /// Makes a syntax error from the TOML parser's error. The text of the faulty line is left out, because it may contain the join token.
     pub(super) fn syntax(path: &Path, text: &str, error: &toml::de::Error) -> ConfigError {
         let line = error.span().map_or(1, |span| text.get(..span.start).map_or(0, |before| before.matches('\n').count()) + 1);
         ConfigError::Syntax { path: path.into(), why: format!("line {line}: {}", error.message()) }

@@ -1,4 +1,5 @@
-//! The table of all configuration keys. It produces each key's flag, variable and help line, and the allowed values in errors.
+//! The table of all configuration keys. Each key's flag, environment variable and help line are derived from this table. Error messages
+//! also take the allowed values from it.
 
 use super::super::telemetry::FILTER_ALLOWED;
 use crate::model::duration::TIME_HELP;
@@ -96,7 +97,7 @@ impl Key {
     }
 }
 
-/// `discod --help`.
+/// Returns the text of `discod --help`.
 pub fn help() -> String {
     let mut text = String::from(
         "discod: one node of a Disco cluster\n\n\

@@ -1,7 +1,7 @@
 //! The configuration of `discod`: flags, `DISCO_*` variables and `disco.toml`. `keys.rs` has the names.
 //!
-//! A flag wins over a variable, and a variable over the file. All values are checked here, once, and passed on as types. An
-//! unknown key is an error, because a typo that is silently ignored is hard to find.
+//! A flag overrides a variable, and a variable overrides the file. This module checks all values once, and passes them on as typed values.
+//! An unknown key is an error, because a typo that is silently ignored is hard to find.
 
 mod error;
 mod keys;
@@ -39,35 +39,35 @@ pub enum Invocation {
     Run(Box<Config>),
     Help,
     Version,
-    /// Print the program's version and the kinds of log commands that it understands. Before a node runs a new program, it starts that
-    /// program in this way to check it.
+    /// Print the program's version and the kinds of log commands that it understands. During an upgrade, a node tests the new program by
+    /// running it with `--check`.
     Check,
 }
 
 /// All settings of the daemon, already checked.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Config {
-    /// Absolute.
+    /// An absolute path.
     pub data_dir: PathBuf,
-    /// The configuration file, absolute.
+    /// The absolute path of the configuration file.
     pub file: Option<PathBuf>,
     /// Continue in the background; see `detach.rs`.
     pub detach: bool,
     pub await_record: bool,
-    /// The node's name for people. `None`: use the machine's host name.
+    /// The node's display name. `None`: use the machine's host name.
     pub name: Option<String>,
     pub listen: SocketAddr,
     pub advertise: Option<String>,
     pub bind_interface: Option<String>,
-    /// Each one is `host:port`, or the URL of a list of them.
+    /// The nodes to ask when this node joins. Each seed is `host:port`, or the URL of a list of such addresses.
     pub seeds: Vec<String>,
     pub token: Option<Secret>,
-    /// The file is read only when a token is needed, see [`Config::join_token`]; absolute.
+    /// The absolute path of a file with the join token. The file is read only when the token is needed: see [`Config::join_token`].
     pub token_file: Option<PathBuf>,
     pub originate: bool,
-    /// With seeds: how long to look for a formed cluster before starting a new one.
+    /// If the node has seeds: how long it looks for an existing cluster before it creates a new one.
     pub originate_after_ms: u64,
-    /// The folder with the CA and the token of a baked machine image (see `image.rs`), absolute.
+    /// The absolute path of the folder in a prebuilt machine image that has the CA and the join token (see `image.rs`).
     pub image: Option<PathBuf>,
     pub labels: BTreeMap<String, String>,
     pub cluster_name: Option<String>,
@@ -80,11 +80,11 @@ pub struct Config {
     pub alone_after_ms: u64,
     /// Whether the node's tasks end when the daemon is asked to stop.
     pub on_stop_end_tasks: bool,
-    /// The socket of the runner that the service manager has started, absolute. `None`: the daemon starts a runner.
+    /// The absolute path of the runner's socket, if the service manager starts the runner. `None`: the daemon starts the runner itself.
     pub runner: Option<PathBuf>,
-    /// The block device for all volumes of this node, absolute.
+    /// The absolute path of the block device for all volumes of this node.
     pub volumes_device: Option<PathBuf>,
-    /// Programs that scripts may run at once.
+    /// The maximum number of external programs that scripts may run at the same time.
     pub external_commands_max: u32,
     pub log: Filter,
     /// The provider's id of this machine.
@@ -118,7 +118,8 @@ impl fmt::Debug for Secret {
 }
 
 impl Config {
-    /// Reads the command line, the `DISCO_…` variables (through `variable`) and the configuration file that they name.
+    /// Reads the command line, the `DISCO_…` environment variables, and the configuration file that either of them names. The function
+    /// `variable` looks up an environment variable.
     ///
     /// # Errors
     /// A setting is unknown, invalid or missing, two settings conflict, or the file cannot be read.
@@ -153,9 +154,9 @@ impl Config {
         Ok(Invocation::Run(Box::new(config)))
     }
 
-    /// The `host:port` that other nodes use to reach this node, which listens at `bound`. This is `advertise`, or an
-    /// address of `bind_interface`. If neither is set, it is `bound`. If `bound` means all addresses, it is the machine's first address
-    /// that is not loopback.
+    /// Returns the `host:port` at which other nodes reach this node. `bound` is the address at which this node listens. The result is
+    /// `advertise` if that is set, or else an address of `bind_interface`. If neither is set, the result is `bound`, unless `bound` is a
+    /// wildcard address like 0.0.0.0. In that case, the result is the machine's first address that is not a loopback address.
     ///
     /// # Errors
     /// No interface has a usable address.
@@ -167,7 +168,7 @@ impl Config {
             return Ok(bound.to_string());
         }
         let all = syscall::interface_addresses().unwrap_or_default();
-        // A link-local IPv6 address works only together with a scope.
+        // Skip link-local IPv6 addresses, because they work only together with a scope id.
         let usable = |(name, ip): &(String, IpAddr)| match &self.bind_interface {
             Some(wanted) => name == wanted && !is_link_local(*ip),
             None => !ip.is_loopback() && !is_link_local(*ip) && bound.is_ipv4() == ip.is_ipv4(),
@@ -191,7 +192,8 @@ impl Config {
     }
 }
 
-/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses, or advertises one, the default includes IPv6 too.
+/// The default for `listen`: all IPv4 addresses. If the machine has only IPv6 addresses or advertises an IPv6 address, the default includes
+/// all IPv6 addresses too.
 fn listens_by_default(advertise: Option<&str>, addresses: &[(String, IpAddr)]) -> SocketAddr {
     let advertises_ipv6 = advertise.and_then(|text| text.parse().ok()).is_some_and(|address: SocketAddr| address.is_ipv6());
     let has = |is_it: fn(&IpAddr) -> bool| addresses.iter().any(|(_, ip)| is_it(ip) && !ip.is_loopback() && !is_link_local(*ip));
@@ -204,8 +206,8 @@ fn is_link_local(ip: IpAddr) -> bool {
     matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
-/// Why other nodes cannot reach a node at the address `advertised` if it listens at `listen`. `None`: the combination can work, for example
-/// through a NAT.
+/// Checks whether a node that listens at `listen` can be reached at `advertised`. Returns the reason if it cannot. `None`: the combination
+/// can work, for example through a NAT.
 fn unserved(listen: SocketAddr, advertised: &str) -> Option<&'static str> {
     let ip = advertised.parse::<SocketAddr>().ok()?.ip();
     match listen.ip() {
@@ -285,7 +287,7 @@ fn flags(
     Ok(Some(line))
 }
 
-/// Adds the keys of the file that no flag and no variable has set.
+/// Adds the settings from the file, except those that a flag or a variable has already set.
 fn from_file(path: &Path, settings: &mut BTreeMap<&'static str, Setting>) -> Result<(), ConfigError> {
     let unreadable = |source| ConfigError::File { path: path.into(), source };
     let mut text = String::new();
@@ -331,7 +333,8 @@ impl Sources {
         })
     }
 
-    /// A relative path in the configuration file starts at the file's folder; any other starts at the working directory.
+    /// Parses a path and makes it absolute. A relative path from the configuration file is relative to the file's folder. A relative path
+    /// from a flag or a variable is relative to the working directory.
     fn take_path(&self, name: &'static str) -> Result<Option<PathBuf>, ConfigError> {
         let path = self.take(name, Raw::path)?;
         Ok(path.map(|path| match &self.settings[name].origin {
@@ -354,7 +357,7 @@ impl Sources {
         self.conflict("image", "token_file", "an image holds a token")?;
         self.conflict("advertise", "bind_interface", "each says which address others use")?;
         if originate {
-            // With `originate`, a node joins a cluster only if it has seeds. Without them, it could not use the token.
+            // With `originate`, a node tries to join an existing cluster only if it has seeds. Without seeds, it would never use the token.
             let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));
             if let Some(setting) = tokens.filter(|_| !self.settings.contains_key("seeds")) {
                 return Err(ConfigError::Needs { origin: setting.origin.clone(), other: "seeds" });
@@ -433,6 +436,6 @@ impl Sources {
 }
 
 fn absolute(path: &Path) -> PathBuf {
-    // This fails if the path is empty or the working directory was deleted. Opening the file then gives the error.
+    // This fails if the path is empty or the working directory was deleted. Ignore the error here, because opening the file fails too.
     std::path::absolute(path).unwrap_or_else(|_| path.to_owned())
 }

@@ -1,8 +1,9 @@
-//! Which settings are accepted, and which are refused with what message.
+//! Tests which settings are accepted, which are refused, and what the error messages say.
 
 use super::*;
 
-/// Parses flags, `NAME=value` variables (they start with `DISCO_`) and, if not empty, a file's text.
+/// Parses a configuration. `words` has the flags and the variables, which are written as `DISCO_NAME=value`. `file` is the text of the
+/// configuration file, or empty if there is no file.
 fn parse(words: &[&str], file: &str) -> Result<Config, String> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (variables, flags): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| word.starts_with("DISCO_"));
@@ -188,7 +189,7 @@ fn a_token_file_holds_one_token() {
     fs::write(&path, "two words\n").expect("the file can be written");
     let message = config.join_token().expect_err("a file without a token is refused").to_string();
     assert!(message.contains("contains no join token") && !message.contains("two words"), "{message}");
-    // A node that has joined starts without the file.
+    // The configuration must be valid without the token file, because a node that has joined no longer needs the file.
     fs::remove_file(&path).expect("the file exists");
     let config = parse(&[D, &flag], "").expect("the config is valid");
     let message = config.join_token().expect_err("a missing file is an error").to_string();

@@ -89,13 +89,13 @@ impl Raw {
     }
 
     pub fn interface(&self) -> Option<String> {
-        // IFNAMSIZ is 16 with its NUL (netdevice(7)).
+        // An interface name has at most 15 bytes, because IFNAMSIZ is 16 and includes the terminating NUL (netdevice(7)).
         self.text()
             .filter(|text| (1..16).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_graphic() && b != b'/'))
             .map(str::to_owned)
     }
 
-    /// `eu-central-1`
+    /// The name of a cloud region, like `eu-central-1`.
     pub fn region(&self) -> Option<String> {
         let plain = |b: u8| b.is_ascii_lowercase() || b.is_ascii_digit() || b == b'-';
         self.text().filter(|text| (1..=32).contains(&text.len()) && text.bytes().all(plain)).map(str::to_owned)
@@ -147,15 +147,15 @@ impl Raw {
     }
 }
 
-/// Earlier releases parsed the number of a duration in `disco.toml` as Rust does, and so accepted `+1s`, `.5s` and `1e1s`. Files with
-/// such durations must still work.
+/// Parses a duration in the format of earlier releases, so that old `disco.toml` files still work. Those releases parsed the number as a
+/// Rust `f64`, and so accepted `+1s`, `.5s` and `1e1s`.
 fn old_duration_ms(text: &str) -> Option<u64> {
     let (number, unit_ms) = text.strip_suffix("ms").map(|number| (number, 1.0)).or_else(|| Some((text.strip_suffix('s')?, 1e3)))?;
     // A number that does not fit becomes 0 or the largest `u64`, which no setting allows.
     number.parse::<f64>().ok().map(|number| (number * unit_ms) as u64)
 }
 
-/// A seed's `host:port`; the default port if the seed has none.
+/// Returns a seed as `host:port`. Adds the default port if the seed has no port.
 pub fn seed_address(seed: &str) -> Option<String> {
     let whole = if is_host_and_port(seed) { seed.to_owned() } else { format!("{seed}:{}", node::PORT) };
     is_host_and_port(&whole).then_some(whole)
@@ -165,8 +165,9 @@ fn is_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }
 
-/// Whether a person may give this `host:port` for a node: the host is an IPv4 address, an IPv6 address in brackets, or a DNS name
-/// (RFC 1123, section 2.1). [`node::is_address`] accepts more, because that check must give the same result in all releases.
+/// Whether the user may configure this `host:port` for a node. The host must be an IPv4 address, an IPv6 address in brackets, or a DNS name
+/// (RFC 1123, section 2.1). [`node::is_address`] is less strict. It cannot be made stricter, because it must give the same result in all
+/// releases.
 fn is_host_and_port(text: &str) -> bool {
     let Some((host, _)) = text.rsplit_once(':') else { return false };
     let label = |label: &str| {

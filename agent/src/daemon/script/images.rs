@@ -1,8 +1,9 @@
-//! Finds out which images the names in a declaration stand for, so that all nodes run the same ones.
+//! Resolves the image names in a declaration to digests, so that all nodes run exactly the same images.
 //!
-//! Names of images that people have pushed to the cluster are in its state. For others, this module asks a registry. The registry may give
-//! a tag like `nginx:1` to a newer image at any time. Only `disco apply` and `disco plan` look for newer images. A new leader runs
-//! `configure` too, and must not update services: it uses the images of the last declaration (`ScriptCall::images`).
+//! The replicated state has the digests of images that users have pushed to the cluster. For all other images, this module asks a registry.
+//! The registry may move a tag like `nginx:1` to a newer image at any time, but only `disco apply` and `disco plan` look for newer images.
+//! A new leader also runs the script's `configure`, and this must not update any service. So a new leader reuses the digests of the last
+//! declaration (`ScriptCall::images`).
 
 use crate::{
     drivers::{
@@ -29,7 +30,8 @@ pub struct Registries<'a> {
     pub images: &'a Images,
     pub replica: &'a ReplicaHandle,
     pub project: &'a Project,
-    /// Whether this is `disco plan`, which applies nothing. So images and files that `disco apply` still has to send may be missing.
+    /// Whether this is `disco plan`, which uploads nothing. In that case, it is no error if the cluster lacks images and files that
+    /// `disco apply` would upload.
     pub is_plan: bool,
 }
 
@@ -41,11 +43,11 @@ impl Registries<'_> {
     }
 }
 
-/// Sets the digests of the services' images, and of the files from beside cluster.js. If a registry does not answer, a known image stays as
-/// it is.
+/// Sets the digests of the services' images, and of their local files from the folder of cluster.js. If a registry does not answer, an
+/// image that was resolved before keeps its previous digest.
 ///
 /// # Errors
-/// The cluster does not have a file or an image, or a registry does not know the image. The error is a text for people.
+/// The cluster does not have a file or an image, or a registry does not know the image. The error is a message for the user.
 pub async fn resolve<'a>(
     registries: &Registries<'_>,
     known: &KnownImages,
@@ -78,7 +80,7 @@ pub async fn resolve<'a>(
                     log::warn!("service {service} keeps its image {name}: {why}");
                     before
                 }
-                // A name without a registry may refer to an image on the person's machine, so say how to push it.
+                // A name without a registry may refer to an image that exists only on the user's machine. So explain how to push it.
                 (Err(why), None) if image.registry() == HUB => {
                     let push = format!("docker save {name} | disco image push {name}");
                     return Err(format!("service `{service}`: {why}; if the image is only on your machine: {push}"));

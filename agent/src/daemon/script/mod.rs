@@ -1,11 +1,13 @@
-//! Runs the projects' scripts. Each call runs in an executor process, which stays idle for a few seconds and then ends.
+//! Runs the projects' scripts. Each call runs in a child process, the executor. After a call, the executor stays idle for a few seconds and
+//! then exits.
 //!
-//! Each project has two lanes: one for its hooks and one for calls that a person asked for. A hook may take minutes, and a person should
-//! not have to wait for it. A lane runs one call at a time. When a lane starts a call, the idle executors of all other lanes end, so that
-//! only one executor runs unless calls overlap. The core decides when they may overlap.
+//! A *lane* is a queue that runs one call at a time. Each project has two lanes: one for its hooks, and one for calls that a user waits for
+//! (`disco plan` and `disco eval`). The lanes are separate because a hook may take minutes, and the user should not have to wait for it.
+//! When a lane starts a call, the idle executors of all other lanes exit. So only one executor exists unless calls overlap. The replica
+//! decides when calls may overlap.
 //!
-//! The pump sends calls and does not wait for their results. If this node stops leading or the project's modules change,
-//! we cancel the running call and kill its executor, because the core no longer needs the result.
+//! The main loop (`pump.rs`) sends calls and does not wait for their results. If this node stops leading or the project's modules change,
+//! we cancel the running call and kill its executor, because the replica no longer needs the result.
 
 mod images;
 mod ops;
@@ -53,15 +55,15 @@ enum LaneMessage {
     EndIfIdle,
 }
 
-/// Identifies a lane: the project, and whether a person waits for the calls in it.
+/// Identifies a lane: the project, and whether this is the lane for calls that a user waits for.
 type Key = (Project, bool);
 
-/// The pump's handle: takes the calls to run.
+/// The handle through which the main loop submits calls.
 #[derive(Clone)]
 pub struct Script(Sender<(Option<Key>, LaneMessage)>);
 
 impl Script {
-    /// Reports `Input::Scripted { id }` when the call has ended, unless `end` comes first.
+    /// Submits a call. When the call has finished, `Input::Scripted { id }` is reported, unless `end` has cancelled the call.
     pub fn call(&self, id: u64, call: ScriptCall) {
         let asked = is_plan(&call) || matches!(call.hook, Hook::Eval { .. });
         // A closed channel means that the daemon is stopping.
@@ -96,7 +98,7 @@ pub struct NodeFacts {
     pub node: NodeId,
     /// Name of the cluster.
     pub cluster: String,
-    /// How many programs `run` may run at the same time.
+    /// How many external programs a script may run at the same time with its function `run`.
     pub commands_max: usize,
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
@@ -117,14 +119,14 @@ struct Runner {
     loaded: Option<LoadedScript>,
 }
 
-/// The script host for the current modules. It stays when its executor process ends, because it contains the list of functions that the
-/// script has registered.
+/// The script host for the current modules. The host is kept when its executor process ends, because the host has the list of functions
+/// that the script has registered.
 struct LoadedScript {
     version: u64,
     host: ScriptHost,
 }
 
-/// Returns the pump's handle, and the future that runs the scripts as long as the daemon runs.
+/// Returns the handle for the main loop, and the future that runs the scripts as long as the daemon runs.
 pub fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (Script, impl Future<Output = T>) {
     let (sender, words) = async_channel::unbounded();
     let lanes = LocalExecutor::new();
@@ -163,7 +165,7 @@ async fn dispatch<T>(
                     });
                 }
             }
-            // The pump has stopped: the daemon is shutting down.
+            // The main loop has stopped, so the daemon is shutting down.
             Err(_) => std::future::pending().await,
         }
     }
@@ -250,7 +252,7 @@ impl Runner {
         let mut outcome = self.once(&mut loaded.host, call, ops).await;
         if let Err(ScriptError::Killed { .. }) = outcome {
             // Another process or the kernel has killed the executor. Repeat the call once, because the script may not be the cause. If the
-            // executor is killed again, report it: the script may use so much memory that the kernel kills it.
+            // executor is killed again, report the error, because the script may be using too much memory.
             log::warn!("another process or the kernel killed the script executor; the call is repeated");
             outcome = self.once(&mut loaded.host, call, ops).await;
         }
@@ -298,7 +300,8 @@ impl Runner {
         Ok(Ok(report))
     }
 
-    /// Fails if the declaration has containers that this machine cannot run, so that people learn this at once and not when a task fails.
+    /// Fails if the declaration has containers but this machine cannot run containers. So the user gets the error at once, and not later
+    /// when a task fails.
     async fn can_run_containers(&self, declaration: &Declaration) -> Result<(), String> {
         let first = declaration.services.iter().find(|(_, spec)| spec.container.is_some());
         let (Some((service, _)), Some(tasks)) = (first, self.node_facts.tasks_of_all.clone()) else { return Ok(()) };

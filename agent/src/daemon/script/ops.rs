@@ -1,5 +1,5 @@
-//! Carries out the functions that a running script calls, for example `cluster.nodes()`. A write carries the term in which the script was
-//! started, so the cluster refuses it after another node has become leader.
+//! Carries out the functions that a running script calls, for example `cluster.nodes()`. Each write contains the Raft term in which the
+//! script was started, so the cluster refuses the write if another node has become leader since.
 
 use super::{
     NodeFacts,
@@ -44,7 +44,7 @@ pub struct ScriptFunctions {
     term: u64,
     project: Project,
     has_provider: bool,
-    /// Whether the script's `configure()` is running. This function may read the cluster's state, but not change it.
+    /// Whether the script's `configure()` is running. `configure()` may read the cluster's state, but must not change it.
     in_configure: bool,
     images: Arc<Images>,
     known_images: KnownImages,
@@ -55,7 +55,7 @@ pub struct ScriptFunctions {
 }
 
 impl ScriptFunctions {
-    /// Request ids continue after `sequence`.
+    /// `sequence` is the sequence number of the previous write request. New requests get the following numbers.
     pub fn new(replica: ReplicaHandle, node_facts: &NodeFacts, call: &ScriptCall, request_client: u64, sequence: u64) -> ScriptFunctions {
         ScriptFunctions {
             replica,
@@ -114,7 +114,7 @@ impl ScriptFunctions {
             }
             "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no user can answer".into()),
             _ if self.in_configure => Err(format!("{function} changes the cluster, so it does not work in configure()")),
-            // Only a node with a provider can create machines. Without one, the call would wait until the hook's time limit.
+            // Only a node with a provider can create machines. Without a provider, the call would wait until the hook times out.
             "cluster.scale" if !self.has_provider => {
                 Err("cluster.scale() does not work in this cluster, because its nodes cannot create machines; run `disco scale` on your own machine instead".into())
             }

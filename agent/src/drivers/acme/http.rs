@@ -1,4 +1,4 @@
-//! The HTTP client for `instant_acme`. It blocks, so its futures are ready at the first poll and need no runtime.
+//! The HTTP client for `instant_acme`. The client blocks its thread, so its futures are ready at the first poll and need no async runtime.
 
 use bytes::Bytes;
 use http_body_util::BodyExt;
@@ -15,7 +15,7 @@ use ureq::{
 };
 
 const REQUEST_MAX: Duration = Duration::from_secs(20);
-/// Larger answers are refused. A certificate has some 5 kB.
+/// Larger answers are refused. For comparison, a certificate has about 5 kB.
 const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 
 #[derive(Clone)]
@@ -26,7 +26,7 @@ pub struct Http {
 }
 
 impl Http {
-    /// `root`: the certificate that vouches for the server, as PEM. `None`: trust the root certificates that browsers trust.
+    /// `root`: the root certificate with which to verify the server, as PEM. `None`: trust the root certificates that browsers trust.
     ///
     /// # Errors
     /// The certificate cannot be read.
@@ -57,7 +57,7 @@ impl HttpClient for Http {
             let other = |error: ureq::Error| Error::Other(Box::new(error));
             let answer = http.agent.run(Request::from_parts(parts, body.to_bytes().to_vec())).map_err(other)?;
             let (parts, mut body) = answer.into_parts();
-            // RFC 9110, section 10.2.3 also allows a date, which no authority that we know sends.
+            // Parse only a number of seconds. RFC 9110, section 10.2.3 also allows a date, but we know of no authority that sends a date.
             let seconds = parts.headers.get(RETRY_AFTER).and_then(|value| value.to_str().ok()?.trim().parse().ok());
             *http.retry_after.lock().unwrap_or_else(PoisonError::into_inner) = seconds.map(Duration::from_secs);
             let bytes = body.with_config().limit(ANSWER_BYTES_MAX).read_to_vec().map_err(other)?;

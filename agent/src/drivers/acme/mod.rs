@@ -1,8 +1,8 @@
-//! Talks to certificate authorities by ACME (RFC 8555), and reads the certificates that people bring (`own`). `logic/plan/certificates.rs`
-//! decides which step comes next.
+//! Gets certificates from certificate authorities with the ACME protocol (RFC 8555). Also reads certificates that users supply themselves
+//! (`own.rs`). Getting a certificate takes several steps, and `logic/plan/certificates.rs` decides which step comes next.
 //!
-//! Each step blocks its thread until the authority has answered, and leaves nothing in memory. A step may be repeated at any time: it first
-//! asks the authority for the order's state.
+//! Each step blocks its thread until the authority has answered. No state is kept in memory between steps. It is always safe to repeat a
+//! step, because a step first asks the authority for the order's state.
 
 mod http;
 mod own;
@@ -29,11 +29,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long one step may wait for the authority. After that, the leader repeats the step later.
+/// How long one step may wait for the authority. If this time is not enough, the leader repeats the step later.
 const PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Carries out one step. Returns the call's domain name (empty if it has none) and the result. `evaluate`: see `dns`.
+/// Carries out one step. Returns the call's domain name (empty if it has none) and the result. `evaluate` calls the DNS functions of
+/// cluster.js: see `drivers/dns`.
 pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
     match call {
         CertificateCall::MakeAccount => (String::new(), make_account()),
@@ -54,7 +55,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certifi
     }
 }
 
-/// Makes the account's key. The first order at an authority registers an account for this key there.
+/// Generates the account's key. The account itself is registered later, with the first order at each authority.
 fn make_account() -> Certified {
     match KeyPair::generate() {
         Ok(key) => Certified::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) },
@@ -62,7 +63,7 @@ fn make_account() -> Certified {
     }
 }
 
-/// The thumbprint (RFC 7638) of a P-256 key. `point`: the public key, uncompressed (a byte 4, then both coordinates).
+/// The thumbprint (RFC 7638) of a P-256 key. `point` is the uncompressed public key: the byte 0x04, followed by both coordinates.
 fn thumbprint(point: &[u8]) -> String {
     let [x, y] = [&point[1..33], &point[33..65]].map(|coordinate| BASE64_URL_SAFE_NO_PAD.encode(coordinate));
     BASE64_URL_SAFE_NO_PAD.encode(pki::sha256(format!(r#"{{"crv":"P-256","kty":"EC","x":"{x}","y":"{y}"}}"#).as_bytes()))
@@ -80,7 +81,7 @@ struct Session {
 }
 
 impl Session {
-    /// Makes the account if the authority does not know its key yet.
+    /// Opens a session. Registers the account if the authority does not know the account's key yet.
     fn open(authority: &CertificateAuthority, key: &SecretValue) -> Result<Session, Certified> {
         let http = Http::new(authority.root.as_deref()).map_err(|why| not_now(&why))?;
         let pkcs8 = || PrivatePkcs8KeyDer::from(key.as_bytes().to_vec());
@@ -103,11 +104,11 @@ impl Session {
         Ok(Certified::Ordered { authority: self.authority.clone(), url: order.url().to_owned(), key })
     }
 
-    /// Does what the order needs next. Without `key`, the work is done when the order is ready to be finalized. With `key`, it is done when
-    /// the certificate is issued.
+    /// Advances the order. `key` is the private key for the certificate. Without `key`, this function stops when the order is ready to be
+    /// finalized. With `key`, it continues until the certificate is issued.
     fn go_on(&self, name: &str, url: &str, key: Option<&SecretValue>, proof: Option<&Proof>) -> Result<Certified, Certified> {
         let failed = |error| match self.failed(error) {
-            // Keep the order if the authority only asks for fewer requests. A new order would cost even more requests.
+            // If the authority only asks us to slow down, keep the order, because a new order would need even more requests.
             Certified::Refused { why, wait_ms: Some(wait_ms) } => Certified::NotNow { why, wait_ms: Some(wait_ms) },
             other => other,
         };
@@ -171,7 +172,7 @@ impl Session {
     }
 }
 
-/// Tells the authority that it can now check its HTTP challenges. Every node that serves public names can answer them.
+/// Tells the authority that it can now verify the order's HTTP challenges. Every node that serves public names can answer these challenges.
 async fn answer_challenges(order: &mut Order) -> Result<(), Error> {
     let mut authorizations = order.authorizations();
     while let Some(authorization) = authorizations.next().await {
@@ -201,7 +202,7 @@ fn issued(chain: String) -> Result<Certified, Certified> {
     Ok(Certified::Issued { chain, from_ms, until_ms })
 }
 
-/// From when to when a certificate is valid.
+/// Returns the start and the end of a certificate's validity, in milliseconds since 1970.
 fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
     let (_, parsed) = parsed.map_err(|error| format!("the certificate cannot be read: {error}"))?;
@@ -209,11 +210,12 @@ fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
     Ok((at(parsed.validity().not_before), at(parsed.validity().not_after)))
 }
 
-/// What an error means for the order.
+/// Converts an error to the result of the step, which says whether the order has failed or may be tried again.
 fn failure(authority: &str, http: &Http, error: Error) -> Certified {
     let (host, wait_ms) = (host_of(authority), http.retry_after().map(milliseconds));
     match error {
-        // RFC 8555, section 6.5: the same request may be sent again. `instant_acme` has done so three times.
+        // After `badNonce`, the same request may be sent again (RFC 8555, section 6.5). `instant_acme` has already tried three times, so
+        // leave the next attempt to the leader.
         Error::Api(problem) if problem.r#type.as_deref() == Some("urn:ietf:params:acme:error:badNonce") => {
             Certified::Pending { wait_ms: None }
         }

@@ -1,4 +1,5 @@
-//! Reads a certificate that a person has set as a secret: the certificate, those of its issuers, and the private key, as PEM in any order.
+//! Reads a certificate that a user has stored as a secret. The secret is PEM text with the certificate, the certificates of its issuers,
+//! and the private key. The key may come before or after the certificates.
 
 use crate::model::{certificate::Certified, secret::SecretValue};
 use pem::Pem;
@@ -87,7 +88,7 @@ mod tests {
             ("example.org", format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)), "it"),
             ("example.org", format!("{}{chain}", key.replacen("KEY-----", "KEY----", 1)), "it"),
         ] {
-            // The last two keys have damaged PEM lines, which the parser may tolerate. They only check that no error shows the key.
+            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases only check that no error shows the key.
             let why = match read(name, text) {
                 Ok(_) if expected == "it" => continue,
                 read => read.expect_err(expected),

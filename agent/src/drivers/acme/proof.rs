@@ -12,8 +12,8 @@ pub struct Proof<'a> {
     /// The name of the record.
     record: String,
     evaluate: Evaluate<'a>,
-    /// The texts of the records that are already set. A challenge may stay pending until the authority has checked its record, so its
-    /// status does not show whether the record is set.
+    /// The values of the TXT records that are already set. The status of a challenge does not show whether its record is set, because the
+    /// challenge may stay pending until the authority has checked the record.
     given: RefCell<Vec<String>>,
 }
 
@@ -22,8 +22,8 @@ impl<'a> Proof<'a> {
         Proof { access, record: format!("_acme-challenge.{}", name.trim_start_matches("*.")), evaluate, given: RefCell::default() }
     }
 
-    /// Sets the records, and then tells the authority to look at them. Returns whether there were any to set. The inner error says why they
-    /// cannot be set, as text for people.
+    /// Sets the DNS records, and then asks the authority to check them. Returns whether any record had to be set. The inner error is a
+    /// message for the user that says why a record cannot be set.
     pub async fn give(&self, order: &mut Order) -> Result<Result<bool, String>, Error> {
         let before = self.given.borrow().len();
         let mut authorizations = order.authorizations();

@@ -1,7 +1,8 @@
-//! Finds out whether a name leads to this cluster, by the same request that a certificate authority makes (http-01, RFC 8555, 8.3).
+//! Checks whether a domain name points to this cluster. The check sends the same request as a certificate authority (http-01, RFC 8555,
+//! 8.3).
 //!
-//! An authority allows only a few failures an hour, and this check does not count against that limit. The check also reports which address
-//! is wrong. Often the cause is a forgotten AAAA record.
+//! We check this ourselves before we order a certificate, because an authority allows only a few failed validations per hour. Our check
+//! also reports which address is wrong. Often the cause is a forgotten AAAA record.
 
 use crate::drivers::pki;
 use std::{
@@ -17,17 +18,17 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 8;
 const ANSWER_BYTES_MAX: u64 = 8 * 1024;
 
-/// Why a name does not lead here.
+/// Why a name does not point to this cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Trouble {
-    /// The reason and how to correct it, as text for people.
+    /// The reason and how to correct it, as a message for the user.
     pub why: String,
-    /// This node could not connect. The authority may still be able to.
+    /// True if this node could not connect to the address. The authority may still be able to connect from outside.
     pub is_silent: bool,
 }
 
 /// Sends a challenge with a random token to every address of the name. Any node of the cluster can answer the challenge, because the answer
-/// needs only the thumbprint.
+/// consists only of the token and the thumbprint of the account's key.
 ///
 /// # Errors
 /// An address does not give the right answer. The error names the first such address, and the DNS record to correct.

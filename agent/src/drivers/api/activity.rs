@@ -15,7 +15,7 @@ pub enum Work {
     Routine,
 }
 
-/// Signals of work. Clones share them.
+/// A channel that signals that work was done. All clones use the same channel.
 #[derive(Clone)]
 pub struct Activity {
     note: Sender<()>,
@@ -40,7 +40,7 @@ impl Activity {
         let _ = self.note.try_send(());
     }
 
-    /// Waits for the next signal. If several came since the last call, `Asked` wins over `Routine`.
+    /// Waits for the next signal. If several signals came since the last call, returns `Asked` if any of them was `Asked`.
     pub async fn wait(&self) -> Work {
         self.noted.recv().await.expect("`self` also holds the sender");
         if self.asked.swap(false, Ordering::Acquire) { Work::Asked } else { Work::Routine }

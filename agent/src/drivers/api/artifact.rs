@@ -1,8 +1,8 @@
 //! `GET /artifact/<sha256>`: a machine that is about to join downloads the daemon's program from an existing node.
 //!
-//! As with `Join`, the caller needs no certificate. Instead it sends a pass, which it derives from its join token. The pass allows only
-//! this download, and is valid as long as the token. A download does not use up the token. Wrong passes are throttled like wrong tokens in
-//! `Join`. Only a few downloads run at once, and each has a time limit.
+//! As with the gRPC call `Join`, the caller needs no certificate. Instead it sends a *pass*, a credential that it derives from its join
+//! token. The pass allows only this download, and is valid as long as the token is. A download does not use up the token. Requests with a
+//! wrong pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at once, and each has a time limit.
 
 use super::{
     Api,
@@ -95,7 +95,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
         None => "this download needs the header `Authorization: Bearer DISCOFETCH1-…`".to_owned(),
         Some(token) => match api.replica.ask(Principal::Joiner, Ask::Fetch { token }).await {
             Answer::Written { .. } => {
-                // The caller has a valid token: mark its connection, so that the server does not close it in favour of unknown callers.
+                // The caller has a valid token. Mark its connection as accepted, so that the server does not close it to make room for
+                // unknown callers.
                 if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
                     standing.set(true);
                 }
@@ -116,7 +117,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// The token from which the pass was made. Machines launched by an earlier release send the token itself.
+/// Returns the token from which the pass was derived. Also accepts a plain token, because machines that an earlier release launched send
+/// the token itself.
 fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
     match text.parse::<pki::FetchPass>() {
         Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),
@@ -129,8 +131,8 @@ fn bare(request: &Request<()>) -> tonic::Request<()> {
     tonic::Request::from_parts(Default::default(), request.extensions().clone(), ())
 }
 
-/// The chunks of one download, with a time limit. A client that stops reading never polls this stream, so a separate timer
-/// task stops reading the file and frees the slot for the next download.
+/// The chunks of one download, with a time limit. The stream cannot enforce the limit itself, because it is not polled if the client stops
+/// reading. So a separate timer task stops the reading of the file, and frees the slot for the next download.
 pub(super) struct Sending {
     chunks: futures_lite::stream::Boxed<io::Result<Bytes>>,
     ends_at: Instant,

@@ -1,8 +1,8 @@
 //! Authorization: identifies the caller of each service method and checks what it may do.
 //!
-//! TLS has proved that the caller holds the key of its certificate. `CallerVerifier` knows whether the certificate's owner
-//! still belongs to the cluster, and in which role. A manager counts as an administrator: it holds the CA keys, so it could
-//! issue itself an administrator's certificate.
+//! TLS has already proved that the caller holds the key of its certificate. `CallerVerifier` knows whether the certificate's owner still
+//! belongs to the cluster, and in which role. A manager has the rights of an administrator, because it holds the CA keys and could issue an
+//! administrator's certificate to itself anyway.
 
 use crate::{
     drivers::{
@@ -56,9 +56,10 @@ impl Authorizer {
         }
     }
 
-    /// Returns the leader's address for a caller that has a certificate of this cluster, but is not in this node's list. This happens when
-    /// this node was once a manager: the caller still has its address, but this node is a worker now and has no current list. The caller
-    /// learns only the leader's address. The leader then decides whether the caller still belongs to the cluster.
+    /// Returns the leader's address if the caller has a certificate of this cluster but is missing from this node's list of nodes. This
+    /// happens when this node used to be a manager and is now a worker. The caller still has this node's address, but a worker has no
+    /// current list of nodes. The caller learns only the leader's address. The leader then decides whether the caller still belongs to the
+    /// cluster.
     pub fn leader_for_unlisted<T>(&self, request: &Request<T>) -> Option<(NodeId, String)> {
         let caller = request.extensions().get::<Caller>()?;
         matches!(self.callers.check(caller), Err(Refusal::Unknown(_))).then(|| self.leader())?
@@ -88,8 +89,8 @@ impl Authorizer {
         }
     }
 
-    /// Accepts an administrator or a manager, and identifies it for the list of administrators, which records who issued
-    /// each certificate. `here` is this node.
+    /// Accepts an administrator or a manager, and returns the caller as an `Issuer`. The list of administrators needs this, because it
+    /// records who issued each certificate. `here` is the id of this node.
     pub fn issuer<T>(&self, request: &Request<T>, what: &str, here: NodeId) -> Result<Issuer, Status> {
         self.admin_or_manager(request, what)?;
         let Some(certificate) = caller(request).certificate.as_ref() else { return Ok(Issuer::Socket(here)) };
@@ -100,8 +101,8 @@ impl Authorizer {
         })
     }
 
-    /// Whether this node has received the cluster's lists. Just after its start it has not, and then a missing entry does not mean that the
-    /// caller is unknown to the cluster.
+    /// Whether this node has received the cluster's lists of nodes and administrators. Just after its start, the node does not have the
+    /// lists yet. During that time, a caller may belong to the cluster although this node has no entry for it.
     pub fn has_learned(&self) -> bool {
         !self.callers.access().authorities.trusted.is_empty()
     }
@@ -151,8 +152,8 @@ impl Authorizer {
     fn check<T>(&self, request: &Request<T>) -> Result<Admitted, Status> {
         let admitted = self.callers.check(caller(request));
         if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
-            // A removed node still has a valid certificate. So mark its connection as not accepted: it must not take the place of an
-            // accepted caller's connection.
+            // Tell the server whether the caller is accepted. A removed node still has a valid certificate, but the server must not close
+            // an accepted caller's connection to make room for a removed node.
             standing.set(admitted.as_ref().is_ok_and(|admitted| admitted.principal != Principal::Joiner));
         }
         admitted.map_err(|refusal| match refusal {
@@ -205,7 +206,7 @@ mod tests {
             request
         };
         let code = |result: Result<(), Status>| result.err().map_or("ok".to_owned(), |status| code_of(&status).to_owned());
-        // Caller, then the codes of: `admin_or_manager`, `node`, `manager`.
+        // Each row has a caller and the expected result codes of `admin_or_manager`, `node` and `manager`.
         let table = [
             (from(None, Some(0)), ["ok", "denied", "denied"]),
             (from(None, Some(1001)), ["unauthenticated"; 3]),

@@ -1,4 +1,5 @@
-//! The cluster's own backup: encrypts it for a person or for the bucket, and receives one for a restore.
+//! Handles backups of the cluster's state. Encrypts a backup for a user's download or for the upload to the bucket, and receives a backup
+//! that must be restored.
 
 use super::{Api, programs, tasks::logs::Replies};
 use crate::{
@@ -22,10 +23,10 @@ use proto::v1;
 use std::{io, sync::Arc};
 use tonic::{Status, Streaming};
 
-/// The backup file, in pieces. `index`: a log entry that the backup must include.
+/// Makes the encrypted backup file, and returns it as a stream of pieces. The backup must include the log entry at `index`.
 ///
 /// # Errors
-/// This node is behind, or the cluster has no passphrase.
+/// This node has not applied the entry at `index` yet, or the cluster has no passphrase for backups.
 pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiece>, Status> {
     let answer = api.replica.ask(Principal::Admin, Request::Backup { index }).await;
     let Answer::Backup(backup) = answer else { return Err(into_status(answer)) };
@@ -38,7 +39,7 @@ pub(super) async fn make(api: &Api, index: u64) -> Result<Replies<v1::BackupPiec
 /// Stores the backup in the bucket, and reports the result to the replica as `BackupUploaded`.
 pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBackup)) {
     let api = api.clone();
-    // The work begins at once on a helper thread, and nothing waits for the future.
+    // The work begins at once on a helper thread, so the returned future can be dropped.
     drop(helpers::unblock(move || {
         let stored = sealed(backup).and_then(|file| BucketFiles::new(&access, api.copies.clone())?.put_backup(&file));
         api.replica.report(Input::BackupUploaded { id, outcome: stored.map_err(|error| error.to_string()) });

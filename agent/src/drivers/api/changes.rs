@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 /// How many `Watch` streams one node serves at once.
 pub const WATCHERS_MAX: usize = 32;
 
-/// Wakes watchers. Clones share the list.
+/// The list of watchers. All clones share the same list.
 #[derive(Clone, Default)]
 pub struct Changes(Arc<Mutex<Vec<Sender<()>>>>);
 

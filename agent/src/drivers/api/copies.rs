@@ -1,6 +1,8 @@
-//! Carries out copies for the leader: connects the process that reads or fills a volume with the node that keeps the volume's copies.
+//! Makes and restores backup copies of volumes. The leader connects two sides: a process on the volume's node, which reads or fills the
+//! volume, and the node or bucket that stores the volume's repository of copies.
 //!
-//! The data passes through the leader. So each node has to trust only managers, as for all other work on volumes.
+//! All data passes through the leader, so the two nodes never connect to each other. As with all other work on volumes, each node therefore
+//! has to trust only managers.
 
 use super::{
     Api,
@@ -40,15 +42,16 @@ use tonic::Status;
 
 /// The answers to a request about a volume.
 pub type Outputs = Replies<v1::VolumeOutput>;
-/// The messages after the first one: for an import, the pieces of an archive and then `end`; for a copy, messages of the other node.
+/// The messages of a request after its first message. For an import, they are the pieces of an archive, followed by `end`. For a copy, they
+/// are the messages that the leader forwards from the other side.
 pub(super) type Pieces = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
-/// How many messages may wait. Each has at most `PIECE_BYTES` of data.
+/// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
-/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader gives up.
+/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the command `backup.before` may take.
@@ -92,7 +95,7 @@ fn with_signs(outputs: Outputs) -> Outputs {
     }))
 }
 
-/// The password with which a person opens a repository with `restic`. Only managers can derive it.
+/// Returns the password with which a user can open a repository in `restic`. Only managers can derive the password.
 ///
 /// # Errors
 /// There is no such repository, or this node is no longer a manager.
@@ -118,7 +121,7 @@ pub fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
     let (api, spool) = (api.clone(), api.copies.clone());
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        // One at a time: a storage that does not answer must not occupy all helper threads.
+        // Delete from only one bucket at a time, so that a storage service that does not answer cannot block all helper threads.
         static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
         let Some(_turn) = TURN.try_lock() else { return api.replica.report(Input::VolumeDeleted { number, ok: false }) };
         let done = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
@@ -161,7 +164,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
                 return;
             }
         }
-        // The leader has given up, so the process must end.
+        // The leader has closed the stream, so the process must end.
         writer.close();
     };
     api.peers.spawner().0.spawn(pass).detach();
@@ -179,7 +182,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
     })))
 }
 
-/// One of the two nodes, as the leader sees it.
+/// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with the repository.
 struct Side {
     /// The name of this side in error messages.
     what: &'static str,
@@ -251,7 +254,8 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
     done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
 }
 
-/// Waits as long as `bytes` take at `rate` bytes a second. `free_at`: when the wait for the previous bytes ended.
+/// Limits the transfer rate: waits for the time that it takes to send `bytes` at `rate` bytes per second. `free_at` is the time at which
+/// the wait for the previous bytes ended.
 async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
     // Timers fire late, so let the transfer make up for at most 50 ms of delay.
     let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
@@ -281,8 +285,8 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
-                    // Do not accept a time before that of the order. With an old time, a hijacked node could keep its next copy due for
-                    // ever.
+                    // The time of the copy must not be earlier than the time of the order. Otherwise a compromised node could report an old
+                    // time, so that the leader would order new copies again and again.
                     return Ok(match (outcome, order.fill_from.is_some()) {
                         (CopyOutcome::Copied(copy), false) => {
                             CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
@@ -301,7 +305,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                 } else {
                     holder.send(piece).await?
                 }
-                // This loop read from neither node while it waited above, so that time must not count as silence.
+                // This loop did not read from either side while it was waiting above. So reset the timeouts of both sides.
                 (keeper.heard, holder.heard) = (Instant::now(), Instant::now());
             }
             Some((_, Err(status))) => return Err(status),

@@ -1,6 +1,7 @@
-//! Images that nodes get from each other.
+//! Serves container images to other nodes.
 //!
-//! A worker knows only the managers. So a manager that lacks an image gets it from another node for the worker, and passes it on.
+//! A worker knows only the managers, so it always asks a manager for an image. If the manager lacks the image, the manager fetches it from
+//! another node and forwards it to the worker.
 
 use super::{Api, artifact::Sending, tasks::logs::Replies};
 use crate::{
@@ -50,10 +51,10 @@ pub(super) async fn documents(api: &Api, asked: v1::ImageQuery) -> Result<v1::Im
     Ok(v1::ImageDocumentsReply { documents, pushed })
 }
 
-/// A file of an image, from this node or from another one.
+/// Streams one file of an image. The file comes from this node, or is forwarded from another node.
 ///
 /// # Errors
-/// `busy`: this node sends enough files already. `not_found`: no node has the file.
+/// `busy`: this node is already sending the maximum number of files. `not_found`: no node has the file.
 pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Replies<v1::FilePiece>, Status> {
     let query = asked.image.unwrap_or_default();
     let (image, file) = (digest(&query.digest)?, digest(&asked.digest)?);
@@ -64,7 +65,8 @@ pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Repli
         None if may_ask_others(api, &query) => relay(api, image, file, asked.offset).await?,
         None => return Err(refuse("not_found", "this node does not have that file")),
     };
-    // After this time the stream ends, and the caller asks for the rest. So a caller that stops reading does not block the others.
+    // Limit the time of the stream, so that a caller that stops reading does not block other callers. If the time runs out, the caller asks
+    // again for the rest of the file.
     let sending = Sending::begin(api.peers.spawner(), chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
     Ok(Box::pin(sending.map(|chunk| match chunk {
         Ok(chunk) => Ok(v1::FilePiece { data: chunk.to_vec() }),
@@ -93,7 +95,8 @@ async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Re
     Ok(chunks)
 }
 
-/// Only a manager asks other nodes on the caller's behalf. A worker knows only the managers, and they do their own asking.
+/// Whether this node may ask other nodes on the caller's behalf. Only a manager does so. A worker could ask only the managers, and the
+/// managers already ask the other nodes themselves.
 fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
     !asked.only_here && api.authorizer.is_manager(api.node)
 }

@@ -1,7 +1,7 @@
 //! The gRPC services.
 //!
-//! Each request is first authorized, then converted (`wire`) and sent to the replica. The answer goes out as protobuf. A follower
-//! forwards the request to the leader.
+//! Each request is first authorized, then converted from protobuf (`drivers/wire`) and sent to the replica. The answer is converted back to
+//! protobuf. If this node is a follower, it forwards the request to the leader.
 
 pub mod activity;
 mod artifact;
@@ -72,7 +72,7 @@ pub struct Api {
     tunnels: Arc<smol::lock::Semaphore>,
     /// Limits how many files of images are sent at once.
     image_files: Arc<smol::lock::Semaphore>,
-    /// Locked while a snapshot or a program is received: each takes megabytes, so only one at a time.
+    /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so the node receives only one at a time.
     snapshots: Mutex<()>,
     throttle: Throttle,
     artifacts: Artifacts,
@@ -117,7 +117,7 @@ impl Api {
         })
     }
 
-    /// All three services and the program download. They are the same on the TCP port and on `control.sock`.
+    /// The routes of the three gRPC services and of the program download. The TCP port and `control.sock` have the same routes.
     pub fn routes(self: &Arc<Api>, limits: &ServerLimits) -> Routes {
         let api = self.clone();
         Routes::new(limits)
@@ -128,14 +128,14 @@ impl Api {
     }
 }
 
-/// Splits a request into the data about the caller and the message. A stream keeps the data about the caller, to authorize the caller again
-/// later.
+/// Splits a request into the data about the caller and the message. A stream keeps the data about the caller, so that it can check the
+/// caller's rights again later.
 fn split_caller<T>(request: tonic::Request<T>) -> (tonic::Request<()>, T) {
     let (metadata, extensions, asked) = request.into_parts();
     (tonic::Request::from_parts(metadata, extensions, ()), asked)
 }
 
-/// Converts an error of signing: the request is invalid, or this node cannot sign.
+/// Converts an error from signing a certificate to a gRPC status. Either the request is invalid, or this node is unable to sign.
 fn signing_error(error: PkiError) -> tonic::Status {
     match error {
         PkiError::NoKeyring | PkiError::NoCluster => refuse("unavailable", format!("{error}; ask a manager")),

@@ -1,4 +1,4 @@
-//! `disco service update`: finds the newest image with the name that a service uses.
+//! Implements the lookup for `disco service update`: finds the newest image for the image name that a service uses.
 
 use super::Api;
 use crate::{

@@ -1,7 +1,8 @@
 //! Upgrades: which program a node runs, and how a node gets a new one.
 //!
-//! `disco upgrade` uploads a program to one manager. It then asks this manager to let one node after the other try the program, and to
-//! confirm or end each trial. The manager sends the program to each node that does not have it.
+//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial* on one node after the other. During a
+//! trial, the node runs the new program, but can still return to the previous one. `disco upgrade` either confirms or aborts each trial.
+//! The manager sends the program to each node that does not have it.
 
 use super::{Api, activity::Work};
 use crate::{
@@ -29,7 +30,7 @@ use tonic::{Status, Streaming};
 
 /// Time limit for the next piece of a program. Only one program is received at a time, so a slow sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many pieces may wait for the disk.
+/// How many received pieces may be queued for writing to the disk.
 const AHEAD: usize = 4;
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
 /// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and try again.
@@ -77,8 +78,8 @@ impl Api {
     pub(super) async fn program(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&asked.node)?;
         let asked = v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
-        // To find out whether this manager has the program, we must read the whole file. Only a caller with the step `look` needs the
-        // answer, so do it only then.
+        // Check whether this manager has the program only for the step `look`. The other steps do not need the answer, and the check must
+        // read the whole file.
         let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
             Some(digest) => self.has_program(digest).await,
             None => false,

@@ -1,7 +1,7 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
-//! The archive arrives at one manager, and the other managers copy the image from it. Only after that does the image's name enter the
-//! replicated state. So an image with a name survives the loss of a node, unless no other manager could copy it.
+//! The archive arrives at one manager, and the other managers copy the image from that manager. The image's name is added to the replicated
+//! state only afterwards. So an image that has a name survives the loss of a node, as long as at least one other manager could copy it.
 
 use super::{Api, authorizer::denied, tasks::logs::Replies};
 use crate::{
@@ -37,9 +37,9 @@ use tonic::{Status, Streaming};
 
 /// Time limit for the next part of the archive. A stalled upload would block other pushes, because only one image is received at a time.
 const PIECE_WAIT: Duration = Duration::from_secs(60);
-/// How long a manager that copies the image may report no progress.
+/// The longest time that a manager may stay silent while it copies the image.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How often to report the managers' progress to the person.
+/// How often to report the managers' progress to the user.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 const AHEAD: usize = 4;
 
@@ -85,7 +85,7 @@ pub(super) async fn push(
             Err(status) => drop(push.progress_sender.send(Err(status)).await),
         }
     });
-    // The stream owns the async task: dropping the stream cancels it.
+    // The stream owns the async task, so dropping the stream cancels the task.
     Ok(Box::pin(stream::unfold((progress_receiver, work), |(progress_receiver, work)| async move {
         Some((progress_receiver.recv().await.ok()?, (progress_receiver, work)))
     })))
@@ -93,7 +93,7 @@ pub(super) async fn push(
 
 impl Push {
     async fn tell(&self, progress: Progress) {
-        // If this fails, the person has closed the connection, and the work is cancelled.
+        // If this fails, the user has closed the connection, and the work is cancelled.
         let _ = self.progress_sender.send(Ok(v1::PushProgress { progress: Some(progress) })).await;
     }
 
@@ -103,14 +103,14 @@ impl Push {
         let (digest, bytes) = (image.digest.to_string(), image.bytes);
         let set = v1::ImageSet { name: self.name.clone(), digest: digest.clone(), bytes };
         let write = v1::WriteRequest { client: u64::from_be_bytes(pki::random_bytes()), sequence: 1, op: Some(Op::ImageSet(set)) };
-        // `push` has checked the caller's rights.
+        // Write with an administrator's rights, because `push` has already checked the caller's rights.
         match self.api.settle(Principal::Admin, Wire::Write(write)).await? {
             Reply::Write(reply) => Ok(v1::ImagePushed { name: self.name.clone(), digest, bytes, managers, missing, index: reply.index }),
             _ => Err(wrong_reply()),
         }
     }
 
-    /// Passes the archive on to the process that reads it.
+    /// Feeds the archive to the child process that reads it.
     async fn receive(&self, mut pieces: Streaming<v1::ImagePiece>) -> Result<NewImage, Status> {
         let failed = |error: io::Error| refuse("internal", format!("cannot read the archive: {error}"));
         let (own_end, child_end) = UnixStream::pair().map_err(failed)?;
@@ -127,12 +127,13 @@ impl Push {
         };
         let taken = async { self.api.images.take(child_end.into(), self.name.clone()).await.map_err(|why| refuse("invalid", why)) };
         let image = taken.or(feed).await?;
-        // The archive may have padding after its last file.
+        // Read the rest of the upload, because the archive may have padding after its last file.
         while next(&mut pieces).await?.is_some() {}
         Ok(image)
     }
 
-    /// Returns the names of the managers that have the image, and why the others do not have it.
+    /// Lets the other managers copy the image. Returns the names of the managers that have it, and the reason for each manager that does
+    /// not.
     async fn copy_to_managers(&self, image: &NewImage) -> Result<(Vec<String>, Vec<String>), Status> {
         let nodes = self.api.own_status().await?.nodes;
         let (here, others): (Vec<_>, Vec<_>) =

@@ -1,8 +1,8 @@
 //! Answers a request if this node is the leader, and otherwise forwards it to the leader.
 //!
-//! A following manager forwards the request unchanged, together with the original caller's identity. The leader answers it,
-//! or says that it no longer leads. In that case, and when the leader cannot be reached, we look for the leader again until
-//! the request's time limit.
+//! A manager that is not the leader forwards the request unchanged, together with the original caller's identity. The leader answers it, or
+//! says that it no longer leads. In that case, and when the leader cannot be reached, we look for the leader again until the request's time
+//! limit.
 
 use super::Api;
 use crate::{
@@ -23,14 +23,14 @@ use tonic::{Code, Status};
 
 /// Time between two attempts to find the new leader.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How much longer than the replica's own time limit to wait for its answer.
+/// The replica (this node's cluster logic) has its own time limit for each request. We wait this much longer for the replica's answer.
 const GRACE: Duration = Duration::from_secs(2);
 
 impl Api {
     /// Returns the answer of this node or of the leader.
     ///
     /// # Errors
-    /// The refusal, or `UNAVAILABLE` when no leader could be reached in time.
+    /// The request was refused. The status is `UNAVAILABLE` if no leader could be reached in time.
     pub async fn settle(&self, principal: Principal, request: Wire) -> Result<Reply, Status> {
         let deadline = Instant::now() + Duration::from_millis(REQUEST_TIMEOUT_MS);
         loop {
@@ -75,7 +75,7 @@ impl Api {
     /// Answers a request that another manager forwarded.
     ///
     /// # Errors
-    /// The refusal; code `elsewhere` if another node leads.
+    /// The request was refused. The error code is `elsewhere` if another node is the leader.
     pub async fn settle_here(&self, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
         let answer = self.ask_here(principal, request).await?;
         self.reply(answer).await
@@ -120,7 +120,7 @@ impl Api {
     async fn ask_there(&self, leader: NodeId, address: &str, principal: &Principal, request: &Wire) -> Result<Reply, Status> {
         let forward = v1::ForwardRequest { principal: to_proto::principal(principal), request: Some(request.clone()) };
         let answer = self.peers.forward(leader, address, forward);
-        // A hung or partitioned leader never answers, and TCP does not report it: give up when another node leads.
+        // A hung or partitioned leader never answers, and TCP reports no error. So stop waiting when another node becomes the leader.
         let reply = if may_be_repeated(request) { answer.or(self.until_another_leads(leader)).await } else { answer.await };
         reply.map_err(blame_this_node)?.reply.ok_or_else(|| refusal::refuse("internal", "the leader sent an empty answer"))
     }
@@ -151,8 +151,8 @@ impl Api {
     }
 }
 
-/// Adds the files that the service could no longer use after the change. This node checks its own files; other nodes usually have the same
-/// ones.
+/// Describes a planned change of a service's Unix user, and lists the files that the service could no longer access as the new user. Only
+/// the files on this node are checked, because other nodes usually have the same files.
 async fn with_files(change: UserChange) -> PlannedChange {
     let UserChange { subject, mut detail, paths } = change;
     let lost = file_access::lost(paths).await;
@@ -179,8 +179,8 @@ fn may_be_repeated(request: &Wire) -> bool {
     }
 }
 
-/// The leader may refuse this node, because it was removed, is unknown or is no longer a manager. The original caller has not caused this
-/// error, so tell the caller to ask another node.
+/// Translates an error in which the leader refuses this node, not the request. That happens if this node was removed, is unknown or is no
+/// longer a manager. The original caller is not at fault, so the new error tells the caller to ask another node.
 fn blame_this_node(status: Status) -> Status {
     if refusal::is_of_forwarding_node(&status) || matches!(refusal::code_of(&status), "removed" | "unauthenticated") {
         return refusal::refuse("not_a_manager", format!("this node may not forward requests any more: {}", status.message()));

@@ -1,8 +1,9 @@
 //! Limits the work that callers without a certificate can cause.
 //!
-//! Each source has its own token bucket, so a source that sends too many requests slows down only itself. Requests with a valid token have
-//! no other limit. Requests with a wrong token count as guesses, and the guesses of all sources share one more bucket. Tokens have at least
-//! 128 random bits, which is too many to guess: the limits only save work.
+//! Each source (the network address of a caller) has its own token bucket, so a source that sends too many requests slows down only itself.
+//! Requests with a valid join token have no other limit. A request with a wrong join token is called a guess, and the guesses of all
+//! sources share one additional bucket. The limits only save work. They are not needed for security, because a join token has at least 128
+//! random bits and cannot be guessed.
 
 use proto::{Caller, Source};
 use std::{
@@ -11,9 +12,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Requests per second whose token is checked, for each source. Also the size of the burst.
+/// How many join tokens are checked per second for each source. This is also the burst size.
 const CHECKS_PER_SECOND: u32 = 20;
-/// Requests per second without a valid token, for all sources together. Also the size of the burst.
+/// How many guesses are processed per second, for all sources together. This is also the burst size.
 const GUESSES_PER_SECOND: u32 = 10;
 /// How many sources have their own bucket.
 const SOURCES_MAX: usize = 64;
@@ -34,7 +35,7 @@ struct Buckets {
     sources: Vec<(Option<Source>, Bucket)>,
 }
 
-/// A token bucket: holds at most the requests of one second, and refills evenly.
+/// A token bucket for rate limiting. Its capacity is one second's worth of requests, and it refills at a constant rate.
 #[derive(Clone, Copy)]
 struct Bucket {
     left: u32,
@@ -80,7 +81,8 @@ impl Throttle {
     }
 }
 
-/// When there are too many sources, a new one replaces the one that has been idle longest.
+/// Returns the bucket of a source, and creates it if necessary. If the list is full, the new source replaces the source that has been idle
+/// longest.
 fn bucket_of(sources: &mut Vec<(Option<Source>, Bucket)>, source: Option<Source>, now: Instant) -> &mut Bucket {
     let place = sources.iter().position(|(known, _)| *known == source).unwrap_or_else(|| {
         let fresh = (source, Bucket::full(CHECKS_PER_SECOND, now));

@@ -1,7 +1,9 @@
-//! The data of volumes: shows where it is and how large it is, imports new data, and deletes data that was given up.
+//! Serves requests about the data of volumes: shows where the data is and how large it is, imports new data, and deletes the data of
+//! removed volumes. (The code calls a removed volume "given up". Its data is kept for some days.)
 //!
-//! A manager passes a request on to the node of the volume. For an import, the manager first prepares a volume that no service can use yet,
-//! and gives it its name when all data has arrived. If the manager or the node ends meanwhile, the cluster deletes what has arrived.
+//! A manager passes a request on to the node of the volume. For an import, the manager first creates a volume that no service can use yet.
+//! When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the import,
+//! the cluster deletes the partial data.
 
 pub use super::copies::Outputs;
 
@@ -30,7 +32,7 @@ use tonic::{Status, Streaming};
 
 type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
 
-/// How many messages may wait.
+/// How many incoming messages may be queued.
 const AHEAD: usize = 4;
 const LOOK: &str = "look";
 const FILL: &str = "fill";
@@ -39,7 +41,7 @@ const REPLACE: &str = "replace";
 const PASSWORD: &str = "password";
 const DELETE: &str = "delete";
 
-/// Serves a person's request. The volume may be on any node.
+/// Serves a user's request. The volume may be on any node.
 ///
 /// # Errors
 /// There is no such volume, or its node cannot be reached. Errors of an import end the stream.
@@ -64,13 +66,15 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let api = api.clone();
             let spawner = api.peers.spawner().clone();
             let work = async move {
-                // The person's machine sends the data only after this reply: a pipe can be read only once.
+                // The client waits for this reply before it sends the data, because the data may come from a pipe, which can be read only
+                // once.
                 let _ = sender.send(Ok(output(Out::Ready(v1::Done {})))).await;
                 let pieces = pass_on(&api, input);
                 let imported = import(api, principal, ask, pieces).await;
                 let _ = sender.send(imported.map(|data| output(Out::Data(data)))).await;
             };
-            // If the person gives up, the input ends early. Then this task still deletes what has arrived.
+            // If the user cancels the import, the input ends early. The async task is detached so that it can still delete the partial
+            // data.
             spawner.0.spawn(work).detach();
             Ok(Box::pin(replies))
         }
@@ -92,8 +96,8 @@ pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) 
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Deletes the data of a volume that was given up. If `name` is `None`, deletes a repository of copies instead. Reports the result to the
-/// replica as `VolumeDeleted`.
+/// Deletes the data of a removed volume. If `name` is `None`, deletes a backup repository instead. Reports the result to the replica as
+/// `VolumeDeleted`.
 pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String>, number: u64) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -115,7 +119,7 @@ async fn ask_of(input: &mut Streaming<v1::VolumeInput>) -> Result<v1::VolumeAsk,
     }
 }
 
-/// Receives the messages after the first one.
+/// Forwards the remaining messages of `input` into a channel, and returns the channel's receiver.
 fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Pieces {
     let (sender, pieces) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -189,7 +193,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
                 }
             }
             if !is_complete {
-                // Wait until the runner has ended its work: the caller deletes the data that the runner leaves.
+                // The caller will delete the partial data, so first wait until the runner has stopped writing it.
                 let _ = connection.answer().await;
                 return Err(refuse("unavailable", "the data ended early"));
             }

@@ -1,5 +1,5 @@
-//! Serves `Watch` streams. After each change of the cluster's state, it repeats the read and sends the result if it differs from the last
-//! one.
+//! Serves `Watch` streams. After each change of the cluster's state, the stream repeats the client's read request, and sends the result if
+//! it differs from the previous result.
 
 use super::Api;
 use crate::drivers::wire::refusal::wrong_reply;
@@ -11,8 +11,8 @@ use tonic::{Request, Status};
 
 /// All changes within this time cause only one message.
 const GAP: Duration = Duration::from_millis(100);
-/// Repeat the read after this time even without a signal. Some results (who leads, which member is missing) change without a
-/// change of the replicated state, and a node without a copy of the state gets no signals at all.
+/// The read is repeated after this time even if no change was signalled. There are two reasons. Some results, such as the current leader or
+/// a missing member, can change while the replicated state stays the same. And a node without a copy of the state gets no signals at all.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 struct Watcher {

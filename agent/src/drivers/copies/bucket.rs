@@ -1,8 +1,8 @@
-//! The files of a repository in S3.
+//! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to the storage. The copying process does not, because it runs as root, and because a hijacked worker with the
-//! bucket's key could delete the copies of all volumes. A file waits on the leader's disk until the storage has it, so that an upload can
-//! be repeated.
+//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two reasons: this process runs as root, and a
+//! hijacked worker with the bucket's key could delete the backups of all volumes. The leader keeps each file on its own disk until S3 has
+//! stored it, so that a failed upload can be repeated.
 
 use super::keeper::Store;
 use crate::model::{backup, copies::BucketAccess};
@@ -16,7 +16,7 @@ use std::{
     path::PathBuf,
 };
 
-/// The maximum number of pages in one listing, and of files from one folder that are held in memory at once.
+/// `PAGES_MAX` limits the number of pages in one S3 listing. `FILES_MAX` limits the number of file names that `list` holds in memory.
 const PAGES_MAX: usize = 10_000;
 const FILES_MAX: usize = 20_000;
 
@@ -48,7 +48,7 @@ impl BucketFiles {
         self.each_file("", |name, _| self.s3.delete(&self.key(name)?))
     }
 
-    /// Stores the cluster's own backup in this folder, in place of the one before.
+    /// Stores the cluster's own backup in this folder, replacing the previous backup.
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached. The previous backup then stays in place.
@@ -93,7 +93,8 @@ fn too_many() -> io::Error {
 }
 
 impl Store for BucketFiles {
-    /// Only `config` needs protection. Every other file is named after the digest of its content, so `put` cannot change it.
+    /// Only `config` must be protected from being overwritten. Every other file is named after the digest of its content, so `put` cannot
+    /// change it.
     fn protects(&mut self, name: &str) -> io::Result<bool> {
         match (name == "config").then(|| self.get(name, 0, 1)) {
             Some(Ok(_)) => Ok(true),

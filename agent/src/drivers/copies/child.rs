@@ -1,6 +1,7 @@
-//! The hidden command `discod __copy`: copies a volume into its repository, or fills a new volume from there.
+//! The hidden command `discod __copy`: backs up a volume into its repository, or restores a backup into a new volume.
 //!
-//! Its standard input is the connection to the files of the repository. Descriptor 3 leads to the runner, which pauses the services of the
+//! The repository is stored by the keeper, which is another node or an S3 bucket. Standard input is a socket over which this process reads
+//! and writes the repository's files. Descriptor 3 is a socket to the runner, which this process asks to pause the services that use the
 //! volume.
 
 use super::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};
@@ -34,14 +35,16 @@ use std::{
 
 /// The name of the volume's folder in a snapshot.
 const FOLDER: &str = "data";
-/// A larger first copy needs a person's consent: it takes long, and the network between the nodes may cost money.
+/// If a volume is larger than this, the user must request its first copy explicitly. Such a copy takes a long time, and the traffic between
+/// the nodes may cost money.
 const UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// The maximum number of files in one folder of a repository.
 const FILES_MAX: u64 = 100_000;
-/// Copies must not slow down services. With a much lower priority, a copy would never end on a node whose processors are always busy.
+/// This process lowers its priority so that copies do not slow down services. It lowers the priority only a little, because otherwise a
+/// copy would never finish on a node whose processors are always busy.
 const NICE: i32 = 5;
 
-/// `arguments`: the path of the volume, and that of a control group for this process if there is one.
+/// `arguments` are the path of the volume and, optionally, the path of a control group for this process to enter.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(files), Some(runner), Some(path)) =
@@ -98,8 +101,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         if on {
             paused_at = Some(began.elapsed());
         }
-        // Run at normal priority while the services are paused, because they wait for this process. Ignore errors: only root may raise its
-        // priority again.
+        // Run at normal priority while the services are paused, because they wait for this process. Ignore errors, because raising the
+        // priority again fails unless this process runs as root.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
@@ -126,8 +129,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     }))
 }
 
-/// Checks the first copy into a repository. Fails if the volume needs more than half of the keeper's free space. Also fails if the volume
-/// is large, has never been copied, and no person has asked for the copy.
+/// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
+/// Also fails if the volume is large, has never been copied, and the user has not requested the copy.
 fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
     let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
@@ -149,7 +152,7 @@ fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Opt
     waits.then(|| (format!("its first copy transfers {has} GiB or more: `disco volume backup {name}` begins it"), false))
 }
 
-/// Fills a new volume. It gets its name when all files are on the disk.
+/// Restores a snapshot into a new volume. The files go into a temporary folder, which is renamed to `path` when all files are on the disk.
 fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool) -> Result<(), String> {
     let new = beside(path, "new");
     let cannot = |error: io::Error| format!("cannot write the volume: {error}");
@@ -210,7 +213,7 @@ struct Files {
 }
 
 impl Files {
-    /// Whether a task waits to change the volume's size.
+    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
@@ -234,7 +237,7 @@ impl Files {
         Ok(room)
     }
 
-    /// The next part of an answer; `None`: it is complete.
+    /// Returns the next part of an answer, or `None` if the answer is complete.
     fn next(&mut self) -> io::Result<Option<FileAnswer>> {
         match receive(&mut self.stream)? {
             Some(FileAnswer::Done) => Ok(None),

@@ -1,5 +1,5 @@
-//! The files of repositories on this node: `copies/NUMBER` in the data dir. Their content is encrypted, and this node does not need the
-//! key.
+//! Stores backup repositories on this node, each in the folder `copies/NUMBER` of the data dir. The files are encrypted, and this node does
+//! not need the key to store them.
 
 use super::message::{FileAnswer, FileAsk, FromChild, NAMES_MAX, PIECE_BYTES};
 use crate::{drivers::room, model::codec};
@@ -22,13 +22,13 @@ pub trait Store: Place {
     /// Whether `put` must be skipped, because this file exists and `put` could change its content.
     ///
     /// # Errors
-    /// The place failed, or cannot be reached.
+    /// The storage failed, or cannot be reached.
     fn protects(&mut self, name: &str) -> io::Result<bool>;
 
-    /// How many more bytes it may store.
+    /// Returns how many more bytes may be stored.
     ///
     /// # Errors
-    /// The place failed.
+    /// The storage failed.
     fn room(&self) -> io::Result<u64>;
 }
 
@@ -70,7 +70,7 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
     match ask {
         FileAsk::Put { name, length } => {
             let mut content = Content { asks, left: length, piece: Vec::new(), read: 0 };
-            // A file that exists never changes: not even the node of the volume may damage earlier copies.
+            // Never overwrite an existing file, so that even the node that holds the volume cannot damage earlier backups.
             let stored = match (files.protects(&name), length) {
                 (Err(error), _) => Err(error),
                 (Ok(true), _) => Ok(()),
@@ -82,7 +82,7 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
             stored.and(rest.map(drop))
         }
         FileAsk::Get { name, from, length } => {
-            // 0 means everything up to the end.
+            // A `length` of 0 means: read to the end of the file.
             let bytes = files.get(&name, from, if length == 0 { GET_BYTES_MAX } else { length.min(GET_BYTES_MAX) })?;
             bytes.chunks(PIECE_BYTES).try_for_each(|piece| send(answers, &FileAnswer::Data(piece.to_vec())))
         }

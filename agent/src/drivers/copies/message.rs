@@ -26,10 +26,11 @@ pub struct ChildOrder {
     /// Fill the volume from this snapshot. `None`: copy the volume.
     #[n(3)]
     pub fill_from: Option<String>,
-    /// No person has asked for this copy, so a new repository must fit into half of the keeper's free disk.
+    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository, it must fit into half of the free disk
+    /// space of the node that stores the repository.
     #[n(4)]
     pub is_planned: bool,
-    /// Read the copy back when it is ready.
+    /// Verify the finished copy by reading it back.
     #[n(5)]
     pub is_to_prove: bool,
     /// The volume has no copy yet in any repository.
@@ -38,12 +39,12 @@ pub struct ChildOrder {
     /// This work is a step in moving the volume to another node.
     #[n(7)]
     pub is_move: bool,
-    /// See `Backup`.
+    /// How long the copy may pause the volume's services, as in `Backup::pause_ms`.
     #[n(8)]
     pub pause_ms: u64,
     #[n(9)]
     pub skip: Vec<String>,
-    /// The size limit in bytes of the volume to fill.
+    /// When a volume is filled from a snapshot: the size limit of the new volume, in bytes.
     #[n(18)]
     pub size: Option<u64>,
 }
@@ -67,7 +68,7 @@ impl ChildOrder {
     }
 }
 
-/// From the copying process.
+/// A message from the copying process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum FromChild {
     #[n(0)]
@@ -107,7 +108,7 @@ pub enum FileAsk {
     List(#[n(0)] String),
     #[n(4)]
     Delete(#[n(0)] String),
-    /// How much the node may store. The answer is `Room`, and then `Done`.
+    /// Ask how many more bytes the node may store. The answer is `Room`, and then `Done`.
     #[n(5)]
     Room,
 }
@@ -129,7 +130,7 @@ pub enum FileAnswer {
         /// There is no such file.
         #[n(0)]
         is_missing: bool,
-        /// Text for people.
+        /// The error message for the user.
         #[n(1)]
         why: String,
         /// The disk is full.

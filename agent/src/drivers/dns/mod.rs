@@ -1,4 +1,5 @@
-//! Sets DNS records: in Amazon's Route 53, or with the functions that cluster.js has for another provider.
+//! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider, it calls functions that cluster.js
+//! defines.
 
 mod route53;
 
@@ -6,13 +7,13 @@ use crate::model::dns::{DnsAccess, DnsCall, DnsProvider};
 use serde_json::json;
 use std::net::IpAddr;
 
-/// Evaluates an expression in cluster.js, and waits for its end. The error is text for people.
+/// Evaluates an expression in cluster.js, and waits until the evaluation has finished. The error is a message for the user.
 pub type Evaluate<'a> = &'a dyn Fn(String) -> Result<(), String>;
 
 /// Sets the addresses of a public name. Blocks its thread.
 ///
 /// # Errors
-/// Why the records are not set, as text for people.
+/// A message for the user that says why the records could not be set.
 pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
     let DnsCall { access, name, addresses } = call;
     match access.provider {
@@ -28,7 +29,7 @@ pub fn carry_out(call: &DnsCall, evaluate: Evaluate) -> Result<(), String> {
 /// If `is_wanted`, adds a TXT record and waits until the provider's servers have it. Otherwise removes the record. Blocks its thread.
 ///
 /// # Errors
-/// Why this failed, as text for people.
+/// A message for the user that says why the change failed.
 pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool, evaluate: Evaluate) -> Result<(), String> {
     match access.provider {
         DnsProvider::People => Err("the cluster sets no DNS records".into()),

@@ -1,8 +1,8 @@
 //! DNS records in Amazon's Route 53.
 //!
 //! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the cluster's id and a digest of these addresses.
-//! The marker shows which addresses the cluster has set itself. The cluster never changes other addresses, even if they have replaced its
-//! own.
+//! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker,
+//! even if they have replaced records that the cluster had set.
 
 use crate::model::{
     codec,
@@ -17,7 +17,7 @@ use std::{
 
 /// How long resolvers may cache an address. So visitors may still be sent to a lost node for this long.
 const TTL_SECS: u32 = 30;
-/// How long to wait until all servers of Route 53 know a text. This usually takes some seconds.
+/// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes some seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";
@@ -59,7 +59,7 @@ pub fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Re
         _ if wanted.is_empty() => {}
         _ => changes.push(RecordChange::Upsert(new)),
     }
-    // Route 53 makes all changes or none, so the marker always fits the addresses.
+    // Route 53 applies the changes atomically, so the marker always matches the addresses.
     if changes.is_empty() { Ok(()) } else { client.change_record_sets(&zone, &changes).map(drop).map_err(shown) }
 }
 

@@ -28,14 +28,14 @@ const LINKS_MAX: usize = 4;
 #[derive(Default)]
 struct Contents {
     files: BTreeMap<String, Blob>,
-    /// Equal layers are often links to the first one.
+    /// The target of each link. If a layer occurs several times, archives often store the repetitions as links to the first file.
     links: BTreeMap<String, String>,
 }
 
-/// Returns the digest of the image. `wanted`: the name of the image, for an archive with several.
+/// Returns the digest of the image. If the archive contains several images, `wanted` is the name of the image to read.
 ///
 /// # Errors
-/// The archive has no such image, or it cannot be read or stored. The error is text for people.
+/// The archive has no such image, or it cannot be read or stored. The error is a message for the user.
 pub fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<Digest, String> {
     let broken = |error| format!("cannot read the archive: {error}");
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
@@ -97,7 +97,8 @@ impl Contents {
         store.read(&self.find(name)?.digest, IMAGE_MANIFEST_BYTES_MAX)
     }
 
-    /// An image in the format of `docker save` before version 25. It has no manifest, so this function makes one.
+    /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no OCI manifest, so this function creates
+    /// one.
     fn old_image(&self, store: &Store, list: &[u8], wanted: Option<&str>) -> Result<Digest, String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -141,7 +142,7 @@ fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, Stri
     })
 }
 
-/// The name of a file without `.` and `..`.
+/// Normalizes a path by resolving `.` and `..`.
 fn plain(name: &str) -> String {
     let mut parts = Vec::new();
     for part in name.split('/').filter(|part| !matches!(*part, "" | ".")) {

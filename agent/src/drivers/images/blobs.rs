@@ -1,10 +1,11 @@
 //! The node's store of images: a folder with all blobs, named by their digests, and a small record for each image.
 //!
 //! `blobs/HEX` is complete and has this SHA-256. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this blob
-//! continues the file. `records/HEX` is the record of the image whose index or manifest has this digest. So the daemon need not read JSON.
+//! continues the file. `records/HEX` is the record of the image whose index or manifest has this digest. A record holds the parsed form of
+//! the image's JSON documents, so that the daemon need not parse JSON.
 //!
-//! This module does not wait until the disk has stored the data. So a power cut can damage the newest files. Readers detect the damage by
-//! checking the digest, and the file is fetched again.
+//! This module does not call fsync, so a power cut can damage the newest files. Readers detect the damage by checking the digest, and the
+//! file is fetched again.
 
 use super::{
     manifest::Blob,
@@ -31,7 +32,7 @@ use std::{
 const PART: &str = "part";
 /// Files that are younger than this are kept, even if nothing needs them.
 const NEW: Duration = Duration::from_secs(3_600);
-/// A record has the image's configuration and some digests.
+/// The size limit of a record, which contains the image's configuration and some digests.
 const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + (IMAGE_LAYERS_MAX + 8) * 64) as u64;
 
 /// The folder with all images of this node.
@@ -82,7 +83,7 @@ impl Store {
     /// Checks that the disk has room for this many further bytes.
     ///
     /// # Errors
-    /// There is not enough room. The error is text for people.
+    /// There is not enough room. The error is a message for the user.
     pub fn check_space(&self, bytes: u64) -> Result<(), String> {
         let room = File::open(&self.blobs).and_then(room::left).map_err(|error| format!("cannot read the free disk space: {error}"))?;
         match room < bytes {
@@ -122,7 +123,8 @@ impl Store {
         stored.map(|()| blob)
     }
 
-    /// Begins or continues to store a blob. Waits while another process stores the same one. `None`: the store has all of it.
+    /// Begins or continues to store a blob. Waits while another process is storing the same blob. Returns `None` if the store already has
+    /// the complete blob.
     ///
     /// # Errors
     /// As open(2) and read(2).
@@ -131,8 +133,8 @@ impl Store {
         let mut file = OpenOptions::new().read(true).write(true).create(true).truncate(false).mode(0o600).open(&path)?;
         file.lock()?;
         if self.has(&blob) {
-            // If the other process has renamed the file, there is nothing to delete. Otherwise the call of `open` above has made an empty
-            // one.
+            // The blob is complete. If another process finished it while we waited for the lock, that process has renamed the `.part` file,
+            // and there is nothing to delete. Otherwise the call of `open` above has created an empty `.part` file.
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
@@ -160,10 +162,10 @@ impl Store {
         replace_unsynced(&self.records.join(digest.hex()), &codec::encode(record), 0o600)
     }
 
-    /// Reads the documents that describe an image, and stores its record. All documents must be here.
+    /// Reads the documents that describe an image, and stores its record. All documents must already be in the store.
     ///
     /// # Errors
-    /// One is missing or malformed, or the record cannot be written.
+    /// A document is missing or malformed, or the record cannot be written.
     pub fn learn(&self, digest: &Digest) -> Result<ImageRecord, String> {
         let read = |document| {
             let (Document::Manifest(digest) | Document::Config(digest)) = document;
@@ -185,7 +187,7 @@ impl Store {
     }
 
     /// Deletes everything except what these images need. Keeps what arrived within the last hour: a process may still be fetching an image,
-    /// or a person may be about to declare a service that uses it. Returns the unpacked layers of all images that are left.
+    /// or a user may be about to declare a service that uses it. Returns the digests of the unpacked layers that the remaining images use.
     ///
     /// # Errors
     /// Some files cannot be deleted.
@@ -244,7 +246,7 @@ impl Part {
         self.blob.bytes - self.at
     }
 
-    /// Deletes the stored bytes, so that the blob begins again.
+    /// Deletes the stored bytes, so that the download starts again from the beginning.
     ///
     /// # Errors
     /// As ftruncate(2).
@@ -258,7 +260,7 @@ impl Part {
     /// Adds the next bytes.
     ///
     /// # Errors
-    /// They cannot be written, or there are more than the blob has.
+    /// The bytes cannot be written, or they exceed the blob's size.
     pub fn write(&mut self, bytes: &[u8]) -> io::Result<()> {
         if bytes.len() as u64 > self.left() {
             return Err(io::Error::new(ErrorKind::InvalidData, "there are more bytes than the manifest says"));
@@ -269,7 +271,8 @@ impl Part {
         Ok(())
     }
 
-    /// Gives the blob its final name. `false`: the content does not match the digest, so it was discarded and must be fetched again.
+    /// Gives the blob its final name. Returns `false` if the content does not match the digest. The content is then discarded and must be
+    /// fetched again.
     ///
     /// # Errors
     /// The file cannot be written.

@@ -1,4 +1,4 @@
-//! The daemon's side of a child `discod __fetch`.
+//! Starts the child process `discod __fetch` from the daemon, and receives its messages.
 
 use super::order::{Order, Report};
 use crate::drivers::{
@@ -23,7 +23,8 @@ pub struct FetchChild {
     _child: Running,
 }
 
-/// Dropping this value kills the process. This works even if the caller gave up before the process had started.
+/// Dropping this value kills the process. So the process is killed even if the caller drops the future of `FetchChild::start` while a
+/// helper thread is still starting the process.
 struct Running(Option<Child>);
 
 impl FetchChild {
@@ -43,7 +44,7 @@ impl FetchChild {
         Ok(FetchChild { socket, _child: child })
     }
 
-    /// The child's next message. Cancel the future only if you also drop the `FetchChild`.
+    /// Returns the child's next message. Cancel the future only if you also drop the `FetchChild`.
     ///
     /// # Errors
     /// The child has ended early.
@@ -55,7 +56,7 @@ impl FetchChild {
 impl Drop for Running {
     fn drop(&mut self) {
         let Some(mut child) = self.0.take() else { return };
-        // On a helper thread: a process that waits for the disk does not end before the disk answers.
+        // Wait on a helper thread, because a process that is blocked in disk I/O does not exit until the I/O completes.
         drop(helpers::unblock(move || {
             let _ = child.kill();
             child.wait()

@@ -1,7 +1,8 @@
-//! The hidden command `discod __fetch`: does one task of the daemon with images, and then ends.
+//! The hidden command `discod __fetch`: does one job for the daemon, such as downloading or importing an image, and then exits.
 //!
 //! This is a separate process because TLS and JSON need memory that the daemon would not release afterwards. Descriptor 3 is a socket, on
-//! which the daemon sends one order. When the daemon ends, this process ends too, and the next one continues its downloads.
+//! which the daemon sends one order. When the daemon exits, this process exits too. A later `__fetch` process resumes the unfinished
+//! downloads.
 
 use super::{
     archive,
@@ -42,7 +43,7 @@ use std::{
 
 const STACK_BYTES: usize = 512 * 1024;
 const BUFFER_BYTES: usize = 64 * 1024;
-/// How often the daemon hears about progress.
+/// How often this process reports its progress to the daemon.
 const REPORT_EVERY: Duration = Duration::from_millis(500);
 
 pub fn main() -> ExitCode {
@@ -176,7 +177,7 @@ impl Job {
             let work = move || {
                 let next = || queue.lock().unwrap_or_else(PoisonError::into_inner).next();
                 while let Some(blob) = next() {
-                    // This fails if another layer has failed. Then the process ends.
+                    // `send` fails if the download of another layer has failed. The process is then about to exit, so ignore the error.
                     let _ = report.send(job.layer(&registry, blob));
                 }
             };
@@ -218,7 +219,8 @@ impl Job {
         loop {
             match self.copy(registry, blob.digest, &mut part)? {
                 None if part.finish().map_err(|error| disk(&error))? => return Ok(()),
-                // The bytes from an earlier process may be damaged, for example by a power cut.
+                // The digest is wrong. Bytes that an earlier process stored may be damaged, for example by a power cut, so download the
+                // whole blob once more.
                 None if !is_second_try => is_second_try = true,
                 None => return Err(other_bytes(&blob.digest)),
                 Some(failure) => thread::sleep(patience.next_wait(failure, part.at())?),
@@ -226,7 +228,7 @@ impl Job {
         }
     }
 
-    /// Fetches what is missing of a blob. `None`: the blob is complete.
+    /// Downloads the missing part of a blob. Returns `None` if all bytes have arrived, and otherwise the failure that stopped the download.
     fn copy(&self, registry: &Registry, digest: Digest, part: &mut Part) -> Result<Option<Failure>, String> {
         if part.left() == 0 {
             return Ok(None);

@@ -1,6 +1,7 @@
 //! The hidden command `discod __fill`: unpacks an archive (tar) that arrives on its standard input into a new volume.
 //!
-//! As for layers of images, a second process with few rights reads the archive. The volume gets its name when all files are on the disk.
+//! A second process with few privileges reads the archive, in the same way that image layers are unpacked. The files go into a temporary
+//! folder, which is renamed to the volume's path when all files are on the disk.
 
 use super::{
     order::{receive, send},
@@ -27,7 +28,7 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// `arguments`: the path that the volume gets, and its size in bytes if it has one. The folder around it exists.
+/// `arguments` are the path of the new volume and, optionally, its size limit in bytes. The parent folder must exist.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(mut daemon), Some(path)) =
@@ -44,8 +45,8 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 }
 
 fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
-    // The child watches the free space of the node's disk through this file. It must not get a descriptor of a folder, which would give it
-    // access to the other volumes.
+    // The child needs a descriptor on the node's disk to check the free space. Give it a plain file, because the descriptor of a folder
+    // would give the child access to the other volumes.
     let disk = File::create(beside(volume, COPY_LOCK)).and_then(|_| File::open(beside(volume, COPY_LOCK)))?;
     let path = &sized::enter(volume, size)?;
     let new = beside(path, "new");
@@ -79,7 +80,7 @@ fn fill(volume: &Path, size: Option<u64>, from: &UnixStream) -> io::Result<()> {
     filled
 }
 
-/// The work of the child process. Sends the parent process the reason for a failure, or `None`.
+/// The work of the child process. Sends one message to the parent process: the reason for a failure, or `None` on success.
 fn read_archive(unfinished: Unfinished, from: &UnixStream, disk: File, mut sender: PipeWriter) -> io::Result<()> {
     let filled = enter(unfinished).and_then(|root| {
         let archive = BufReader::with_capacity(64 * 1024, Limited::new(from, disk, u64::MAX));

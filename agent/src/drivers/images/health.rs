@@ -15,7 +15,8 @@ pub struct Healthcheck {
 }
 
 impl Healthcheck {
-    /// `shell`: the image's shell for `CMD-SHELL`; if it is empty, `/bin/sh -c`. `None`: the image has no check.
+    /// Converts the check to a `Health`, or returns `None` if the image has no check. `shell` is the image's shell for `CMD-SHELL`. If
+    /// `shell` is empty, `/bin/sh -c` is used.
     pub fn read(self, shell: &[String]) -> Option<Health> {
         let test = self.test.unwrap_or_default();
         let (form, rest) = test.split_first()?;
@@ -34,8 +35,8 @@ impl Healthcheck {
             every_ms: ms(self.interval),
             timeout_ms: ms(self.timeout),
             failures: u32::try_from(self.retries).ok().filter(|some| *some > 0),
-            // Docker does not end unhealthy containers, so a start period that is too short often goes unnoticed. Use it only if it is
-            // longer than the default.
+            // Unlike Disco, Docker does not stop unhealthy containers, so image authors often do not notice that their start period is too
+            // short. Therefore use the image's start period only if it is longer than our default.
             grace_ms: ms(self.start_period).filter(|period| *period > GRACE_MS),
         })
     }

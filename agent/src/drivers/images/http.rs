@@ -1,7 +1,7 @@
 //! HTTP requests to registries, and to the servers that they redirect to.
 //!
-//! Registries often keep their blobs elsewhere and redirect there. These servers refuse a request that has an `Authorization` header for
-//! the registry, so we drop that header when a redirect leads to another server.
+//! Registries often keep their blobs on separate storage servers and redirect to them. The storage servers refuse a request that has an
+//! `Authorization` header for the registry, so we drop that header when a redirect leads to another server.
 
 use super::name::is_loopback;
 use std::{
@@ -49,17 +49,17 @@ pub struct Outgoing<'a> {
     pub url: &'a str,
     pub accept: &'a str,
     pub authorization: Option<&'a str>,
-    /// Leave out this many bytes at the beginning.
+    /// The offset of the first byte to request.
     pub from: u64,
 }
 
 pub struct Http {
-    /// Trusts the authorities that browsers trust.
+    /// An HTTP client that trusts the certificate authorities that browsers trust.
     public: Agent,
-    /// Where the certificates of further authorities may be.
+    /// Files that may contain the certificates of additional authorities.
     authorities: Vec<PathBuf>,
-    /// Trusts the further authorities that are installed on this machine or named in the settings. `None`: there are none. This agent takes
-    /// memory, so it is created only when `public` rejects a server's certificate.
+    /// An HTTP client that trusts the additional authorities, which are installed on this machine or named in the settings. It is `None` if
+    /// there are no such authorities. This client uses extra memory, so it is created only when `public` rejects a server's certificate.
     private: OnceLock<Option<Agent>>,
     /// Hosts that need `private`.
     private_hosts: Mutex<BTreeSet<String>>,
@@ -68,7 +68,8 @@ pub struct Http {
 }
 
 impl Http {
-    /// `authorities`: a file with certificates of further authorities. `None`: those that are installed on this machine.
+    /// `authorities` is a file with the certificates of additional authorities. If it is `None`, the certificates installed on this machine
+    /// are used.
     pub fn new(host: &str, authorities: Option<&Path>) -> Http {
         let is_local = is_loopback(host);
         let authorities = match authorities {
@@ -97,7 +98,7 @@ impl Http {
         }
     }
 
-    /// Sends a request and follows redirects. An answer with an error status is returned, too.
+    /// Sends a request and follows redirects. A response with an HTTP error status is returned as `Ok`.
     ///
     /// # Errors
     /// A server does not answer, or a redirect cannot be followed.
@@ -155,7 +156,7 @@ impl Http {
 fn agent(roots: RootCerts, is_local: bool) -> Agent {
     let tls = TlsConfig::builder().root_certs(roots).build();
     let config = Agent::config_builder().tls_config(tls).user_agent("disco").http_status_as_error(false);
-    // We follow redirects ourselves, because one server may need the agent `public` and the next one `private`.
+    // We follow redirects ourselves, because one server may need the agent `public` and the next server may need the agent `private`.
     let config = config.max_redirects(0).max_redirects_will_error(false).https_only(!is_local);
     let config = config.proxy(if is_local { None } else { Proxy::try_from_env() });
     let config = config.timeout_connect(Some(CONNECT_MAX)).timeout_per_read(Some(SILENCE_MAX)).timeout_per_write(Some(SILENCE_MAX));

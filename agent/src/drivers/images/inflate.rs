@@ -1,4 +1,4 @@
-//! Unpacks the bytes of a layer, which are compressed with gzip or zstd, or not at all.
+//! Decompresses an image layer. A layer is compressed with gzip or zstd, or is uncompressed.
 
 use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::{
@@ -13,7 +13,7 @@ const WINDOW_BYTES_MAX: u64 = 32 * 1024 * 1024;
 const GZIP: &[u8] = &[0x1f, 0x8b];
 const ZSTD: &[u8] = &[0x28, 0xb5, 0x2f, 0xfd];
 
-/// The unpacked bytes of `from`.
+/// Returns a reader that decompresses `from`.
 ///
 /// # Errors
 /// The first bytes cannot be read.
@@ -42,7 +42,7 @@ impl<R: BufRead> Zstd<R> {
         Zstd { from, frame }
     }
 
-    /// Begins the next frame. `false`: there is none.
+    /// Begins the next frame. Returns `false` if there are no more frames.
     fn begin(&mut self) -> io::Result<bool> {
         while !self.from.fill_buf()?.is_empty() {
             match self.frame.reset(&mut self.from) {

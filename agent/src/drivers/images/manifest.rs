@@ -1,7 +1,8 @@
-//! Reads what describes an image: its index, its manifest and its configuration, in the forms of OCI and of Docker.
+//! Parses the documents that describe an image: its index, its manifest and its configuration. Both the OCI format and the Docker format
+//! are supported.
 //!
-//! An index names one manifest for each platform. A manifest names the configuration and the layers. All are JSON, and named by their
-//! digests.
+//! An index names one manifest for each platform. A manifest names the configuration and the layers. All these documents are JSON, and each
+//! is identified by its digest.
 
 use super::health::Healthcheck;
 use crate::model::{
@@ -32,7 +33,7 @@ pub struct Platform {
     variant: Option<String>,
 }
 
-/// What an index or a manifest says.
+/// The content of an index or a manifest.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Manifest {
     Index(Vec<Choice>),
@@ -43,7 +44,7 @@ pub enum Manifest {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Choice {
     pub blob: Blob,
-    /// `None`: for every platform.
+    /// `None` means that the image runs on every platform.
     pub platform: Option<Platform>,
     /// The names of the image, from the program that wrote the archive.
     pub names: Vec<String>,
@@ -80,10 +81,10 @@ impl fmt::Display for Platform {
     }
 }
 
-/// Chooses the image of an index for a platform.
+/// Chooses from an index the image that matches a platform.
 ///
 /// # Errors
-/// There is no image for this platform. The error names the platforms of the others.
+/// There is no image for this platform. The error names the platforms that the index offers.
 pub fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a Choice, String> {
     let fits = |choice: &&Choice| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
     let is_basic = |choice: &&Choice| choice.platform.as_ref().is_none_or(Platform::is_basic);
@@ -121,7 +122,7 @@ impl Descriptor {
 /// Reads an index or a manifest.
 ///
 /// # Errors
-/// It is neither, or has more layers than a container can have.
+/// The document is neither an index nor a manifest, or it has more layers than a container can have.
 pub fn parse(json: &[u8]) -> Result<Manifest, String> {
     #[derive(Deserialize)]
     #[serde(rename_all = "camelCase")]
@@ -158,7 +159,7 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
 /// Reads an image's configuration. `layers`: how many layers its manifest names.
 ///
 /// # Errors
-/// It is for another platform, does not fit the manifest, or is too large.
+/// The configuration is for another platform, does not match the manifest, or is too large.
 pub fn parse_config(json: &[u8], layers: usize, wanted: &Platform) -> Result<ImageConfig, String> {
     #[derive(Deserialize)]
     struct Document {

@@ -1,8 +1,8 @@
-//! Gets images of containers from other nodes, a registry or an archive into this node's store, and gives their layers to the runner, which
-//! unpacks them.
+//! Fetches container images into this node's store, and passes their layers to the runner, which unpacks them. An image can come from
+//! another node, from a registry or from an archive.
 //!
-//! The daemon only coordinates this. Short-lived children do the work that needs memory or reads data from outside: `fetch` talks to
-//! registries, `unpack` reads archives and writes their files.
+//! The daemon only coordinates this. Short-lived child processes do the work that needs much memory or parses untrusted data: `fetch` talks
+//! to registries, and `unpack` reads archives and writes their files.
 
 mod archive;
 mod blobs;
@@ -71,7 +71,7 @@ use std::{
     time::Duration,
 };
 
-/// How long to try again while a registry does not answer. The limit for `resolve` is shorter, because a person waits for the result.
+/// How long to try again while a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
 const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often to report progress to a caller that waits for another caller's download.
@@ -84,9 +84,9 @@ pub struct Setting {
     pub folder: PathBuf,
     /// The `discod` program to start as a child.
     pub program: PathBuf,
-    /// A file with certificates of further authorities, as PEM. `None`: those that are installed on this machine.
+    /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
     pub authorities: Option<PathBuf>,
-    /// How long to try again while a registry does not answer. `None`: half a minute, or less while a person waits.
+    /// How long to try again while a registry does not answer. If `None`, `FETCH_PATIENCE` or `RESOLVE_PATIENCE` applies.
     pub patience: Option<Duration>,
 }
 
@@ -97,7 +97,7 @@ pub struct Images {
     /// Images that callers wait for.
     transfers: Mutex<BTreeMap<Digest, Weak<Transfer>>>,
     places: Semaphore,
-    /// Where to get images without a registry. `None`: there are no other nodes.
+    /// The other nodes, from which this node can copy images. `None` if there are no other nodes.
     neighbours: Option<Neighbours>,
     pushed: Pushed,
     /// Locked while an image arrives as an archive.
@@ -107,10 +107,10 @@ pub struct Images {
 /// The work on one image. All callers that want the image share it.
 #[derive(Default)]
 struct Transfer {
-    /// The caller that has this lock does the work. If it gives up, the next one continues.
+    /// The caller that has this lock does the work. If that caller is cancelled, the next waiting caller continues the work.
     turn: AsyncMutex<()>,
     percent: AtomicU8,
-    /// Why the work has failed, for the callers that have waited meanwhile.
+    /// The error, if the work has failed. The callers that were waiting for the lock return this error too.
     failed: Mutex<Option<String>>,
 }
 
@@ -131,10 +131,10 @@ impl Images {
         Ok(Arc::new(Images { setting, store, transfers, places, neighbours, pushed, importing }))
     }
 
-    /// The digest that the name of an image stands for now.
+    /// Returns the digest to which an image name currently refers.
     ///
     /// # Errors
-    /// The reason why it is unknown, as text for people.
+    /// A message for the user that says why the name could not be resolved.
     pub async fn resolve(&self, name: &str, login: Option<Login>) -> Result<Digest, String> {
         if let Some(digest) = name.parse::<ImageName>()?.digest {
             return Ok(digest);
@@ -146,7 +146,7 @@ impl Images {
     }
 
     /// Gets an image from another node or from its registry, unless this node has it. Continues where an earlier call has stopped. To
-    /// cancel it, drop the future. `progress` gets percentages.
+    /// cancel it, drop the future. `progress` is called with the percentage that is done.
     pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {
@@ -172,7 +172,8 @@ impl Images {
         self.share(digest, &progress, fetch).await
     }
 
-    /// Gives the layers of a fetched image to the runner, unless it has them. `runner`: its socket.
+    /// Passes the layers of a fetched image to the runner, except for layers that the runner already has. `runner` is the path of the
+    /// runner's socket.
     pub async fn unpack(&self, digest: Digest, runner: &Path, progress: impl Fn(u8)) -> Result<(), String> {
         let record = self.complete(digest).await.ok_or("the image is not on this node")?;
         let missing = async || {
@@ -193,7 +194,7 @@ impl Images {
         self.share(digest, &progress, unpack).await
     }
 
-    /// The configuration of an image that is completely here.
+    /// Returns the configuration of an image, or `None` if any part of the image is missing on this node.
     pub async fn config(&self, digest: Digest) -> Option<ImageConfig> {
         self.complete(digest).await.map(|record| record.config)
     }
@@ -232,8 +233,8 @@ impl Images {
         transfer
     }
 
-    /// Waits until no other caller works on this image, and then does the `work`. If another caller has failed meanwhile, this one fails
-    /// too.
+    /// Waits until no other caller works on this image, and then does the `work`. If another caller's work on the image failed during the
+    /// wait, returns that caller's error instead.
     async fn share<T>(
         &self,
         digest: Digest,
@@ -265,7 +266,7 @@ impl Images {
     }
 
     /// Imports an image from the output of `docker save` or `podman save`, or from an OCI layout. The archive may be compressed. `archive`
-    /// is a file, a pipe or a socket. `name`: which image, if there are several. Returns the image's digest.
+    /// is a file, a pipe or a socket. `name` selects the image if the archive contains several. Returns the image's digest.
     pub async fn import(&self, archive: OwnedFd, name: Option<String>) -> Result<Digest, String> {
         match self.child_with(Duration::ZERO, Work::Import { name }, archive.into(), |_| {}).await? {
             Report::Resolved(digest) => Ok(digest),

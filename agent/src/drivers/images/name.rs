@@ -1,4 +1,4 @@
-//! Names of images as people write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
+//! Names of images as users write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
 //!
 //! The rules are those of Docker. A name without a registry means an image of Docker Hub. If such a name has no folder either, the image is
 //! in `library/`.
@@ -7,7 +7,7 @@ use crate::model::digest::Digest;
 use std::{fmt, net::Ipv4Addr, str::FromStr};
 
 const HUB: &str = "docker.io";
-/// Images that Docker itself maintains.
+/// The folder on Docker Hub for the images that Docker itself maintains.
 const HUB_FOLDER: &str = "library/";
 /// Maximum length of a name without tag and digest, and of a tag (OCI distribution specification, "Pulling manifests").
 const NAME_BYTES_MAX: usize = 255;
@@ -25,7 +25,7 @@ pub struct ImageName {
 }
 
 impl ImageName {
-    /// The host, and perhaps the port, that answers for the registry.
+    /// Returns the host name of the registry's server, with the port if the name has one.
     pub fn host(&self) -> &str {
         if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
     }
@@ -87,7 +87,7 @@ impl FromStr for ImageName {
     }
 }
 
-/// As people write it.
+/// Formats the name in the short form that users write.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.registry == HUB {
@@ -116,7 +116,7 @@ fn is_host(text: &str) -> bool {
     (is_name(name) || is_address) && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
-/// Letters and digits, with `.`, `_`, `__` or any number of `-` between them.
+/// Whether `text` is a valid path component: lower-case letters and digits, with `.`, `_`, `__` or any number of `-` between them.
 fn is_part(text: &str) -> bool {
     let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = text.as_bytes();

@@ -1,7 +1,7 @@
-//! Gets images from other nodes of the cluster, before the node asks a registry.
+//! Gets images from other nodes of the cluster, which this node tries before it asks a registry.
 //!
-//! Another node may send wrong documents for an image. So this node checks their digests, and its child `discod __fetch` reads the
-//! documents to find out which layers the image has.
+//! Another node may send wrong documents (index, manifest, configuration) for an image. So this node checks their digests, and its child
+//! `discod __fetch` reads the documents to find out which layers the image has.
 
 use super::{Images, blobs::Part, manifest::Blob, order::Work};
 use crate::{
@@ -22,18 +22,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long the nodes may take to say whether they have an image. The start of a task waits at most this long for nodes that are gone.
+/// How long the nodes may take to say whether they have an image. So nodes that are down delay the start of a task by at most this time.
 const ASKED_WITHIN: Duration = Duration::from_millis(700);
 /// Like `ASKED_WITHIN`, for nodes that may have to ask other nodes first.
 const LOOKED_WITHIN: Duration = Duration::from_millis(1_500);
-/// How long a node may send nothing.
+/// A download fails if the other node sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long to try again if a pushed image cannot be copied: the nodes that have it may be busy, and no registry has it.
+/// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied. The nodes that have the image may only
+/// be busy, and there is no registry to fall back on.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
-/// The most documents that describe an image: an index, another index in it, a manifest and a configuration.
+/// The maximum number of documents that describe an image: an index, a nested index, a manifest and a configuration.
 const DOCUMENTS_MAX: usize = 4;
-/// How many parts of a file may wait for the disk.
+/// How many received pieces of a file may be queued for writing.
 const AHEAD: usize = 4;
 
 /// The other nodes.
@@ -43,9 +44,9 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    /// Where to get an image, as far as this node knows.
+    /// Returns the nodes that may have an image, as far as this node knows.
     pub async fn sources(&self, image: Digest) -> ImageSources {
-        // If the replica does not answer, this node is busy or stops. Then use no sources.
+        // If the replica does not answer, this node is busy or is shutting down. In that case, return an empty list.
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
@@ -81,10 +82,10 @@ impl Neighbours {
 }
 
 impl Images {
-    /// Copies an image from another node. `false`: no other node gives it, so the caller must ask a registry.
+    /// Copies an image from another node. Returns `false` if no other node provides the image. The caller must then ask a registry.
     ///
     /// # Errors
-    /// A person has pushed the image, and no node can give it now.
+    /// A user pushed the image, so no registry has it, and no node can provide it now.
     pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, String> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
         let (since, mut failed, mut last) = (Instant::now(), BTreeSet::new(), None);
@@ -168,11 +169,12 @@ impl Images {
         Ok(())
     }
 
-    /// `tell` gets the number of bytes that are here.
+    /// Copies one file. Reports progress by calling `tell` with the number of bytes that this node has so far.
     async fn copy_file(&self, source: &ImageSource, piece: Blob, tell: &impl Fn(u64)) -> Result<(), String> {
         let store = self.store.clone();
         let Some(mut part) = helpers::unblock(move || store.begin(piece)).await.map_err(disk)? else { return Ok(()) };
-        // The bytes from an earlier try may be damaged, for example by a power cut. Then the file begins again.
+        // The bytes from an earlier try may be damaged, for example by a power cut. In that case, the second iteration downloads the whole
+        // file again.
         for _ in 0..2 {
             while part.left() > 0 {
                 let before = part.at();
@@ -196,7 +198,7 @@ impl Images {
     }
 }
 
-/// Copies the next bytes of a file until the stream ends. If it broke, also returns why.
+/// Copies the next bytes of a file until the stream ends. If the stream failed, also returns the reason.
 async fn copy_some(source: &ImageSource, file: Digest, part: Part, tell: &impl Fn(u64)) -> Result<(Part, Option<String>), String> {
     let mut at = part.at();
     let mut pieces = source.file(file, at).await.map_err(|status| status.message().to_owned())?;

@@ -1,4 +1,5 @@
-//! The messages between the daemon and its child `discod __fetch`, and how a process without async code sends and receives messages.
+//! The messages between the daemon and its child process `discod __fetch`. Also has blocking functions that send and receive messages, for
+//! processes without async code.
 
 use super::manifest::Blob;
 use crate::{
@@ -22,14 +23,14 @@ pub struct Login {
 }
 
 impl Login {
-    /// `None`: the secret does not have the form of a login.
+    /// Reads a login from a secret. Returns `None` if the secret does not have the form of a login.
     pub fn of(secret: &SecretValue) -> Option<Login> {
         let (user, password) = secret.as_login()?;
         Some(Login { user: user.to_owned(), password: password.to_owned() })
     }
 }
 
-/// Without the password, so that no message or log shows it.
+/// Omits the password, so that no message or log shows it.
 impl fmt::Debug for Login {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Login").field("user", &self.user).finish_non_exhaustive()
@@ -42,10 +43,10 @@ pub struct Order {
     /// The folder with the images.
     #[n(0)]
     pub folder: String,
-    /// A file with certificates of further authorities, as PEM. `None`: those that are installed on this machine.
+    /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
     #[n(1)]
     pub authorities: Option<String>,
-    /// How long the child tries again while the network fails and nothing more arrives, in milliseconds.
+    /// How long the child retries after a network failure, in milliseconds. The time starts again whenever a download makes progress.
     #[n(2)]
     pub patience_ms: u64,
     #[n(3)]
@@ -81,21 +82,22 @@ pub enum Work {
         /// The digests of all unpacked layers of the image; the lowest comes first.
         #[n(1)]
         layers: Vec<Digest>,
-        /// The same layers as the registry has them.
+        /// The same layers, in the (usually compressed) form in which the registry stores them.
         #[n(2)]
         blobs: Vec<Blob>,
-        /// Which of them the runner needs.
+        /// The entries of `layers` that the runner does not have yet.
         #[n(3)]
         missing: Vec<Digest>,
     },
     /// Take an image from an archive on the standard input. The answer is `Resolved`.
     #[n(3)]
     Import {
-        /// Which image, if the archive has several.
+        /// Selects the image if the archive contains several.
         #[n(0)]
         name: Option<String>,
     },
-    /// Read the documents that describe an image, which are in the store. The answer is `Done`.
+    /// Parse the documents that describe an image, and store the image's record. The documents must already be in the store. The answer is
+    /// `Done`.
     #[n(4)]
     Read {
         #[n(0)]
@@ -103,7 +105,7 @@ pub enum Work {
     },
 }
 
-/// From the child to the daemon.
+/// A message from the child to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Report {
     /// This much is done, in percent.
@@ -113,7 +115,7 @@ pub enum Report {
     Resolved(#[n(0)] Digest),
     #[n(2)]
     Done,
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(3)]
     Failed(#[n(0)] String),
 }

@@ -1,7 +1,7 @@
 //! How long to try again when the network fails.
 //!
-//! The time counts from the first failure after the last progress. So a large layer eventually arrives even if the connection breaks again
-//! and again.
+//! The time limit starts at the first failure, and is reset whenever the download makes progress. So a large layer eventually arrives even
+//! if the connection breaks repeatedly.
 
 use super::http::Failure;
 use std::time::{Duration, Instant};
@@ -11,7 +11,7 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 pub struct Patience {
     most: Duration,
-    /// When the first failure since the last progress was.
+    /// The time of the first failure since the download last made progress.
     since: Option<Instant>,
     wait: Duration,
     /// The progress so far: a number that only grows.

@@ -1,4 +1,4 @@
-//! Images that people push. Every manager copies all of them, so that the loss of one node loses no image.
+//! Images that users have uploaded (pushed) to the cluster. Every manager copies all of them, so that the loss of one node loses no image.
 
 use super::{Images, Transfer, manifest::Blob};
 use crate::model::{container::Image, digest::Digest};
@@ -17,7 +17,7 @@ const TRY_AGAIN: Duration = Duration::from_secs(30);
 #[derive(Default)]
 pub(super) struct Pushed(Mutex<(BTreeSet<Digest>, Option<smol::Task<()>>)>);
 
-/// A new image. It is not deleted as long as this value exists, although no task needs it yet.
+/// A newly imported image. As long as this value exists, the image is protected from deletion, even though no task needs it yet.
 pub struct NewImage {
     pub digest: Digest,
     /// The size of its files.
@@ -26,7 +26,7 @@ pub struct NewImage {
 }
 
 impl Images {
-    /// Takes an image from an archive, as `import` does, but only one at a time.
+    /// Imports an image from an archive, like `import`. Concurrent calls run one after the other.
     pub async fn take(&self, archive: OwnedFd, name: String) -> Result<NewImage, String> {
         let _turn = self.importing.lock().await;
         let digest = self.import(archive, Some(name)).await?;
@@ -35,17 +35,18 @@ impl Images {
         Ok(NewImage { digest, bytes: files.iter().map(|file| file.bytes).sum(), _transfer: transfer })
     }
 
-    /// All files of an image that is completely here: first the documents that describe it, then its layers.
+    /// Returns all files of an image, or `None` if this node lacks any of them. The list has first the documents that describe it, then its
+    /// layers.
     async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
         self.complete(digest).await.map(|known| known.documents.into_iter().chain(known.layers).collect())
     }
 
-    /// Replaces the list of images that this node must have, and gets those that it lacks from other nodes.
+    /// Replaces the list of images that this node must have, and starts to copy the missing images from other nodes.
     pub fn have(self: &Arc<Images>, images: Vec<Image>) {
         let digests = images.iter().filter_map(|image| image.digest).collect();
         let neighbours = self.neighbours.as_ref().filter(|_| !images.is_empty());
         let copying = neighbours.map(|neighbours| neighbours.peers.spawner().0.spawn(self.clone().get(images)));
-        // This drops the task of the previous call, which cancels it.
+        // The assignment drops, and thereby cancels, the async task that the previous call started.
         *self.pushed.lock() = (digests, copying);
     }
 
@@ -66,7 +67,7 @@ impl Images {
         }
     }
 
-    /// The images that must stay although no task needs them: the pushed ones, and those that arrive now.
+    /// Returns the images that must be kept even if no task needs them: pushed images, and images that are being transferred.
     pub(super) fn kept_anyway(&self) -> Vec<Digest> {
         let transfers = self.transfers();
         let arriving = transfers.iter().filter(|(_, transfer)| transfer.strong_count() > 0).map(|(digest, _)| *digest);

@@ -12,10 +12,10 @@ const MANIFESTS_MAX: usize = 3;
 pub struct ImageRecord {
     #[n(0)]
     pub config: ImageConfig,
-    /// The layers as the registry has them, in the order of `config.layers`.
+    /// The layers in the form in which the registry stores them, in the order of `config.layers`.
     #[n(1)]
     pub layers: Vec<Blob>,
-    /// The index, the manifest and the configuration. Other nodes need them to get the image from this one.
+    /// The index, the manifest and the configuration. Other nodes need them to get the image from this node.
     #[n(2)]
     pub documents: Vec<Blob>,
 }
@@ -29,8 +29,8 @@ pub enum Document {
 }
 
 impl ImageRecord {
-    /// Reads what describes an image. `digest`: the digest of the image's index or manifest. `read` must return documents that have the
-    /// wanted digest.
+    /// Builds the record from the documents that describe an image. `digest` is the digest of the image's index or manifest. The callback
+    /// `read` loads one document, and must verify the document's digest.
     ///
     /// # Errors
     /// The documents cannot be read, or there is no image for this platform.
@@ -53,8 +53,9 @@ impl ImageRecord {
         Err("its indexes contain each other".into())
     }
 
-    /// Removes each layer that is repeated further up, because overlayfs refuses to use a folder twice. (Builders often make the same empty
-    /// layer several times.) The upper one makes the same changes again, so the container's files stay the same.
+    /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs refuses to use a folder twice. (Builders often
+    /// produce the same empty layer several times.) The topmost occurrence repeats the changes of the lower ones, so the container's files
+    /// stay the same.
     fn without_repetitions(mut self) -> ImageRecord {
         let digests = std::mem::take(&mut self.config.layers);
         let is_last = |index: usize| !digests[index + 1..].contains(&digests[index]);

@@ -1,7 +1,7 @@
 //! Reads from a registry (OCI distribution specification).
 //!
-//! Most registries want a token even for public images. Their first answer names the server that issues tokens. With a login, that server
-//! issues a token that may read more.
+//! Most registries require a bearer token even for public images. A registry answers the first request with 401, and names the server that
+//! issues tokens. If we send a login to that server, the token also gives access to that user's private images.
 
 use super::{
     http::{Failure, Http, Outgoing, text},
@@ -25,7 +25,7 @@ use ureq::{
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 const TOKEN_BYTES_MAX: u64 = 256 * 1024;
-/// How long the whole of a manifest or a token may take.
+/// The time limit for downloading a complete manifest or token.
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
 const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
@@ -40,7 +40,7 @@ pub struct Registry {
     authorization: Mutex<Option<String>>,
 }
 
-/// A way to log in that a registry offers (RFC 9110, section 11.6.1).
+/// An authentication scheme that a registry offers (RFC 9110, section 11.6.1).
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Challenge {
     is_bearer: bool,
@@ -62,8 +62,8 @@ impl Registry {
         Ok(Registry { http, name, login, base, authorization: Mutex::default() })
     }
 
-    /// The digest that the image's tag stands for now; `None` if the registry does not say it. Docker Hub does not count this request as a
-    /// download.
+    /// Returns the digest to which the image's tag currently refers, or `None` if the registry's answer does not include it. This is a HEAD
+    /// request, which does not count against the download limit of Docker Hub.
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
@@ -73,10 +73,10 @@ impl Registry {
         Ok(text(response.headers(), name).and_then(|digest| digest.parse().ok()))
     }
 
-    /// An index or a manifest. `reference`: a tag or a digest.
+    /// Downloads an index or a manifest. `reference` is a tag or a digest.
     ///
     /// # Errors
-    /// The registry does not give it.
+    /// The registry does not answer, or refuses the request.
     pub fn manifest(&self, reference: &str) -> Result<Vec<u8>, Failure> {
         let mut response = self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
         let most = IMAGE_MANIFEST_BYTES_MAX as u64;
@@ -84,11 +84,11 @@ impl Registry {
         if json.len() as u64 > most { Err(Failure::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
     }
 
-    /// A blob without its first `from` bytes. Also returns how many bytes were really skipped: `from`, or 0 if the registry ignored the
-    /// range.
+    /// Starts to download a blob at the offset `from`. Also returns how many bytes were really skipped: `from`, or 0 if the registry
+    /// ignored the range.
     ///
     /// # Errors
-    /// The registry does not give it.
+    /// The registry does not answer, or refuses the request.
     pub fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), Failure> {
         let response = self.ask(&Method::GET, &format!("blobs/{digest}"), "*/*", from)?;
         let range = text(response.headers(), header::CONTENT_RANGE).unwrap_or_default();
@@ -111,7 +111,7 @@ impl Registry {
             let mut response = self.http.send(&Outgoing { method, url: &url, accept, authorization: authorization.as_deref(), from })?;
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after some minutes. So the first refusal only means that a new one is needed.
+                // Tokens expire after some minutes. So the first 401 may only mean that we need a new token.
                 401 if !has_logged_in => {
                     has_logged_in = true;
                     let new = self.log_in(response.headers())?;
@@ -183,7 +183,7 @@ impl Registry {
     }
 }
 
-/// What the registry says about an error, as `: text`.
+/// Returns the registry's error message with the prefix `: `, or an empty string if the response has no message.
 fn reason(response: &mut Response<Body>) -> String {
     #[derive(Deserialize)]
     struct Answer {

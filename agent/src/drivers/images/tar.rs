@@ -1,7 +1,8 @@
 //! Reads tar archives: the format of POSIX.1-2017 ("pax"), the older "ustar", and GNU's long names.
 //!
 //! An archive may be hostile. So the size of a file's names and attributes is limited, and everything else is streamed. We do not use the
-//! crate `tar`, because it reads a "long name" of any size into memory, and gzip makes a huge name of zeros tiny.
+//! crate `tar`, because it reads a "long name" of any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so
+//! an attacker could easily exhaust the memory.
 
 use crate::model::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
@@ -42,7 +43,7 @@ pub struct Tar<R> {
     from: R,
     /// What is left of the current entry's content.
     left: u64,
-    /// The zeros after it.
+    /// The number of zero bytes that pad the content to a whole block.
     padding: u64,
 }
 
@@ -55,7 +56,7 @@ impl<R: Read> Tar<R> {
         Tar { from, left: 0, padding: 0 }
     }
 
-    /// What follows the archive.
+    /// Returns the underlying reader, from which the bytes after the archive can be read.
     pub fn into_inner(self) -> R {
         self.from
     }
@@ -71,7 +72,8 @@ impl<R: Read> Tar<R> {
             let Some(header) = self.header()? else { return Ok(None) };
             let size = number(&header[124..136]).ok_or_else(|| bad("a size is not a number"))?;
             match header[156] {
-                // Attributes for the next entry. Those for all entries (`g`) have only comments in practice.
+                // `L`, `K` and `x` hold long names or attributes for the next entry. `g` holds attributes for all entries. We ignore `g`,
+                // because in practice it contains only comments.
                 b'L' => long_path = Some(text(&self.extension(size)?)),
                 b'K' => long_link = Some(text(&self.extension(size)?)),
                 b'x' | b'X' => pax = self.extension(size)?,
@@ -82,7 +84,7 @@ impl<R: Read> Tar<R> {
                     entry.link = long_link.unwrap_or(entry.link);
                     apply(&pax, &mut entry)?;
                     if entry.kind == Kind::File && entry.path.ends_with(b"/") {
-                        // Archives from before POSIX have no kind for folders.
+                        // Pre-POSIX archives have no entry type for folders. They mark a folder with a trailing slash.
                         entry.kind = Kind::Folder;
                     }
                     if entry.kind != Kind::File {
@@ -105,7 +107,7 @@ impl<R: Read> Tar<R> {
         }
     }
 
-    /// The next header. `None`: the archive ends with a block of zeros, or without one.
+    /// Reads the next header. Returns `None` at the end of the archive, which is either a block of zeros or the end of the input.
     fn header(&mut self) -> io::Result<Option<[u8; BLOCK]>> {
         let mut header = [0; BLOCK];
         let mut length = 0;
@@ -121,7 +123,7 @@ impl<R: Read> Tar<R> {
         if header.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        // The checksum counts its own field as spaces.
+        // The checksum is computed as if the checksum field contained spaces.
         let byte = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
         if number(&header[148..156]) != Some(header.iter().enumerate().map(byte).sum()) {
             return Err(bad("a header has a wrong checksum"));
@@ -129,7 +131,7 @@ impl<R: Read> Tar<R> {
         Ok(Some(header))
     }
 
-    /// Names and attributes that do not fit into a header.
+    /// Reads an extension entry, which holds names or attributes that do not fit into a header.
     fn extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
         let length = usize::try_from(size).ok().filter(|length| *length <= ARCHIVE_HEADER_BYTES_MAX);
         let length = length.ok_or_else(|| bad(&format!("names and attributes of a file take {size} bytes")))?;
@@ -305,7 +307,7 @@ mod tests {
                 let at = chance(damaged.len());
                 damaged[at] = [0, b' ', b'0', b'9', b'=', b'\n', 0x80, 0xff][chance(8)];
             }
-            // With a right checksum, the reader also parses the damaged fields.
+            // Repair the checksums, so that the reader goes on to parse the damaged fields.
             damaged.chunks_mut(BLOCK).step_by(2).for_each(sign);
             damaged.truncate(whole.len() - chance(2) * chance(whole.len()));
             understood += usize::from(entries(&damaged).is_ok());

@@ -1,10 +1,12 @@
-//! Writes the files of one layer into a folder that overlayfs can use as a layer, or the files of a volume.
+//! Writes the files of a tar archive into a folder. The folder is either an image layer for overlayfs or a volume.
 //!
 //! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`, absolute links
-//! and chains of links cannot lead out of the folder, even if they change meanwhile.
+//! and chains of links cannot lead out of the folder, even if the links change during the unpacking.
 //!
-//! A file named `.wh.x` hides `x` of the layers below, and `.wh..wh..opq` everything in its folder (OCI image specification, "Whiteouts").
-//! For overlayfs, the first is a character device with the numbers 0 and 0, and the second an attribute of the folder.
+//! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named `.wh..wh..opq` hides everything that the
+//! lower layers have in its folder. (See "Whiteouts" in the OCI image specification.) Overlayfs expects another form, so this module
+//! converts them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the
+//! folder.
 
 use super::tar::{Entry, Kind, Tar};
 use crate::model::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
@@ -28,16 +30,18 @@ pub const INSIDE: ResolveFlags = ResolveFlags::IN_ROOT.union(ResolveFlags::NO_MA
 const FOLDER: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const PIECE: usize = 64 * 1024;
 
-/// A callback for folders that this process cannot finish itself, because it lacks the rights or cannot see the layers below.
+/// A callback that asks the parent process to finish a folder. This process cannot do that work itself, because it lacks the privileges or
+/// cannot see the lower layers.
 pub type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
 
 /// What must be done with a folder of the layer. The bytes are its path.
 #[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
 pub enum Mark {
-    /// It hides everything in the folder of the same name in the layers below.
+    /// The folder must hide everything that the lower layers have in the folder with the same path.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// The archive has files in this folder, but no entry for the folder itself.
+    /// The archive has files in this folder, but no entry for the folder itself. So the folder's owner and mode must be copied from a lower
+    /// layer.
     #[n(1)]
     Undescribed(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
 }
@@ -47,13 +51,13 @@ pub struct Tree<'a> {
     root: OwnedFd,
     /// Whether files get the owners that the archive names. Only root can do this; otherwise they belong to this process's user.
     owners: bool,
-    /// Whether names and attributes can have a meaning for overlayfs.
+    /// `true` for a layer and `false` for a volume. Only in a layer do some names and attributes have a special meaning for overlayfs.
     is_layer: bool,
     report: Report<'a>,
-    /// The folder of the last entry: most entries have the same one as the entry before.
+    /// Caches the folder of the previous entry, because consecutive entries are usually in the same folder.
     last: Option<(Vec<u8>, OwnedFd)>,
     /// The final mode and time of each folder. They are set last, because this process must be able to write into the folder, and each new
-    /// file changes the folder's time. `None`: the archive has not described the folder yet.
+    /// file changes the folder's time. `None`: the archive has had no entry for the folder yet.
     folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
 }
 
@@ -82,7 +86,7 @@ impl<'a> Tree<'a> {
             }
             self.add(&entry, &mut tar, &mut buffer).map_err(|error| named(&entry.path, &error))?;
         }
-        // Archives end with blocks of zeros, which count for the digest.
+        // Read the blocks of zeros at the end of the archive too, because the digest covers them.
         io::copy(&mut tar.into_inner(), &mut io::sink())?;
         // In reverse order, the folders inside a folder come before the folder itself.
         for (path, described) in std::mem::take(&mut self.folders).into_iter().rev() {
@@ -167,7 +171,8 @@ impl<'a> Tree<'a> {
             Kind::Folder => {
                 fs::mkdirat(&parent, *name, Mode::RWXU)?;
                 let folder = fs::openat(&parent, *name, FOLDER | OFlags::NOFOLLOW, Mode::empty())?;
-                // The archive has hidden the folder of this name in the layers below, so none of its files may appear in the new one.
+                // This folder replaces a whiteout, with which the archive hid the lower layers' folder of this name. Make the new folder
+                // opaque, so that the files of the old folder stay hidden.
                 if former == Some(FileType::CharacterDevice) {
                     (self.report)(Mark::Opaque(path.clone()))?;
                 }
@@ -201,7 +206,7 @@ impl<'a> Tree<'a> {
         if hidden.starts_with(b".wh.") {
             return Ok(());
         }
-        // `.wh...` would hide the folder above.
+        // For example, the name `.wh...` would hide `..`, the parent folder.
         if matches!(hidden, b"" | b"." | b"..") {
             return Err(invalid("it hides something that is not a file"));
         }
@@ -213,13 +218,14 @@ impl<'a> Tree<'a> {
     }
 
     fn describe_folder(&mut self, folder: &OwnedFd, entry: &Entry, path: Vec<u8>) -> io::Result<()> {
-        // Until the end, this process must be able to write into the folder.
+        // This process must be able to write into the folder until all files are unpacked. `fill` sets the final mode afterwards.
         self.describe(folder, entry, entry.mode | 0o700)?;
         self.folders.insert(path, Some((entry.mode, entry.modified)));
         Ok(())
     }
 
-    /// Sets the owner first, because a change of the owner removes setuid bits and capabilities.
+    /// Sets the owner, the mode and the extended attributes of a file. The owner is set first, because a change of the owner removes setuid
+    /// bits and capabilities.
     fn describe(&self, file: &impl AsFd, entry: &Entry, mode: u32) -> io::Result<()> {
         if self.owners {
             fs::fchown(file, Some(Uid::from_raw(entry.uid)), Some(Gid::from_raw(entry.gid)))?;
@@ -252,13 +258,13 @@ pub fn open_inside(root: impl AsFd, path: &[u8], flags: OFlags) -> rustix::io::R
     fs::openat2(root, if path.is_empty() { b"." } else { path }, flags | OFlags::CLOEXEC, Mode::empty(), INSIDE)
 }
 
-/// Whether a file may have this attribute. In a layer, only this program may set those with a meaning for overlayfs (`trusted.overlay.*`,
-/// `user.overlay.*`).
+/// Whether an archive may set this extended attribute. The archive of a layer must not set attributes that overlayfs interprets
+/// (`trusted.overlay.*`, `user.overlay.*`). Only Disco itself sets those attributes.
 fn is_allowed(attribute: &[u8], is_layer: bool) -> bool {
     attribute == b"security.capability" || attribute.starts_with(b"user.") && !(is_layer && attribute.starts_with(b"user.overlay."))
 }
 
-/// The parts of a name. An archive that is made properly has no `..`.
+/// Splits a path into its components. Rejects `..`, which a well-formed archive never contains.
 fn parts(path: &[u8]) -> io::Result<Vec<&[u8]>> {
     let parts: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
     match parts.len() > LAYER_DEPTH_MAX {
@@ -281,7 +287,7 @@ fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8]) -> 
     let mut left = size;
     while left > 0 {
         let most = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
-        // Fill the buffer: unpacking gives small pieces.
+        // Use `read_exact` to fill the buffer, because a single read from the decompressor returns only a few bytes.
         from.read_exact(&mut buffer[..most])?;
         left -= most as u64;
         if most == buffer.len() && buffer.iter().all(|byte| *byte == 0) {

@@ -1,8 +1,8 @@
 //! The hidden command `discod __unpack`: unpacks one layer that arrives on its standard input.
 //!
-//! It consists of two processes. The first one has the runner's rights and never looks at the archive. It makes the folder, starts the
-//! second process, and gives the folder its final name when the layer is complete. The second process reads the archive. If the runner is
-//! root, the second process sees no files but those of this layer, has no network, and has only the capabilities that it needs to set
+//! The command consists of two processes. The first process has the runner's rights and never looks at the archive. It makes the folder,
+//! starts the second process, and gives the folder its final name when the layer is complete. The second process reads the archive. If the
+//! runner is root, the second process sees only the files of this layer, has no network, and has only the capabilities that it needs to set
 //! owners and modes.
 
 use super::{
@@ -46,9 +46,9 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// Memory of the process that reads the archive. Unpacking zstd needs the most.
+/// The memory limit of the process that reads the archive. Unpacking zstd needs the most.
 const MEMORY_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// How many unpacked bytes may pass before the free disk space is checked again.
+/// The free disk space is checked each time that this many bytes have been unpacked.
 const CHECK_DISK_EVERY: u64 = 16 * 1024 * 1024;
 const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
@@ -56,12 +56,12 @@ const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::FSETID)
     .union(CapabilitySet::SETFCAP);
 
-/// From the process that reads the archive.
+/// A message from the process that reads the archive.
 #[derive(Encode, Decode)]
 enum Message {
     #[n(0)]
     Mark(#[n(0)] Mark),
-    /// All files are there. This is the digest of the unpacked layer.
+    /// All files are written. The value is the digest of the unpacked layer.
     #[n(1)]
     Filled(#[n(0)] Digest),
     #[n(2)]
@@ -71,7 +71,8 @@ enum Message {
     Full(#[n(0)] String),
 }
 
-/// `arguments`: the folder of all layers, the size of the archive, the digest of the unpacked layer, and those of the layers below it.
+/// `arguments`: the folder of all layers, the size of the archive, the digest of the unpacked layer, and the digests of the layers below
+/// it.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
@@ -112,10 +113,10 @@ impl Layer {
         }
     }
 
-    /// `None`: the layer was there already.
+    /// Unpacks the layer. Returns `None` if the layer was already unpacked.
     ///
     /// # Errors
-    /// The layer could not be unpacked. The error is text for people.
+    /// The layer could not be unpacked. The error is a message for the user.
     fn unpack(&self, from: &UnixStream) -> io::Result<Option<Unsynced>> {
         let Some(unfinished) = self.claim()? else { return Ok(None) };
         let too_little = TooLittle::of(&self.folder, &self.digest);
@@ -193,7 +194,7 @@ impl Layer {
                 Err(error) => break Err(error),
             }
         };
-        // If this process stops early, the other one gets an error from its pipe and ends.
+        // Close the pipe before waiting. If the loop above ended early, the child then gets a write error and exits.
         drop(messages);
         let status = syscall::wait_for(child);
         marked?;
@@ -208,7 +209,7 @@ impl Layer {
         }
     }
 
-    /// Does what the second process may not do or cannot see.
+    /// Finishes a folder on behalf of the second process, which lacks the privileges to do so and cannot see the lower layers.
     fn mark(&self, unfinished: &Unfinished, mark: Mark) -> io::Result<()> {
         let open = |root: &File, path: &[u8]| open_inside(root, path, OFlags::RDONLY | OFlags::DIRECTORY);
         match mark {
@@ -253,7 +254,8 @@ pub(super) struct Unfinished {
     pub folder: File,
 }
 
-/// Limits the memory of this process and, if it is root, its rights. Returns the folder that it must fill.
+/// Limits the memory of this process. If the process runs as root, also confines it to the folder and drops most of its privileges. Returns
+/// the folder that the process must fill.
 pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
     syscall::set_soft_limit(Resource::Data, Some(MEMORY_BYTES_MAX))?;
     syscall::set_soft_limit(Resource::Core, Some(0))?;
@@ -261,7 +263,8 @@ pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
         return Ok(unfinished.folder);
     }
     confine(&unfinished.path).map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
-    // Dropping `unfinished` closes a descriptor that leads to the folders above.
+    // Open the folder again, as the new root. The old descriptor in `unfinished` would give access to the parent folders, so it is closed
+    // when this function returns.
     File::open("/")
 }
 
@@ -271,7 +274,7 @@ fn confine(folder: &Path) -> io::Result<()> {
     mount_change("/", MountPropagationFlags::PRIVATE | MountPropagationFlags::REC)?;
     mount_bind(folder, folder)?;
     env::set_current_dir(folder)?;
-    // Not pivot_root(2), which fails if the system runs from an initramfs.
+    // We do not use pivot_root(2), because it fails if the system runs from an initramfs.
     mount_move(".", "/")?;
     rustix::process::chroot(".")?;
     set_no_new_privs(true)?;
@@ -279,7 +282,8 @@ fn confine(folder: &Path) -> io::Result<()> {
     Ok(set_capabilities(None, rights)?)
 }
 
-/// Marks a folder as opaque. Only root can set the first attribute. With the mount option `userxattr`, overlayfs reads the second one.
+/// Marks a folder as opaque, which makes overlayfs hide the lower layers' files in it. Only root can set the attribute
+/// `trusted.overlay.opaque`. Other users set `user.overlay.opaque`, which overlayfs reads if it is mounted with the option `userxattr`.
 fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
     let set = |name: &str| files::fsetxattr(folder, name, b"y", XattrFlags::empty());
     match set("trusted.overlay.opaque") {
@@ -287,13 +291,13 @@ fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
         set => return Ok(set?),
     }
     let mode = Mode::from_raw_mode(files::fstat(folder)?.st_mode);
-    // Setting this attribute needs the right to write, which a folder may deny to its owner.
+    // Setting this attribute needs write permission, which even the folder's owner may lack. So add the permission temporarily.
     files::fchmod(folder, mode | Mode::WUSR)?;
     set("user.overlay.opaque")?;
     Ok(files::fchmod(folder, mode)?)
 }
 
-/// Reads exactly this many bytes.
+/// A reader that returns exactly `left` bytes from the socket, and fails if the socket ends earlier.
 struct Exactly<'a> {
     from: &'a UnixStream,
     left: u64,
@@ -321,7 +325,7 @@ pub(super) struct Limited<R> {
     from: R,
     bytes: u64,
     most: u64,
-    /// A file on the disk that the files are written to.
+    /// Any open file on the destination disk. It is used to query the free space.
     disk: File,
     checked: u64,
 }

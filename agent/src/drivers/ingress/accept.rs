@@ -46,14 +46,14 @@ pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
         .with_no_client_auth()
         .with_cert_resolver(shared.live.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // Visitors keep the tickets with which they continue a session, so that sessions need no memory here.
+    // Sessions are resumed with tickets, which the visitors store. So this process needs no memory for a session cache.
     config.ticketer = Ticketer::new().map_err(io::Error::other)?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
     Ok(Arc::new(config).into())
 }
 
-/// `tls`: `None` for connections that are not encrypted.
+/// Accepts and serves connections on `listener`. `tls` is `None` for plain HTTP.
 pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Option<TlsAcceptor>) {
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -68,7 +68,7 @@ pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Opti
 async fn serve(shared: Arc<Shared>, stream: Async<TcpStream>, visitor: Arc<Visitor>, leave: Receiver<()>, tls: Option<TlsAcceptor>) {
     // Ignore errors: this option only improves speed.
     let _ = stream.get_ref().set_nodelay(true);
-    // Without keepalive, the quiet WebSocket of a visitor who has lost the network would keep its place for ever.
+    // Without keepalive, an idle WebSocket whose visitor has gone offline would count against the connection limit for ever.
     let _ = sockopt::set_socket_keepalive(&stream, true);
     let _ = sockopt::set_tcp_keepidle(&stream, ALIVE);
     let front = Front { shared, visitor, secure: None };
@@ -123,7 +123,7 @@ async fn serve_http2(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
     }
 }
 
-/// Waits for the end of the connection. Returns `true` if it must make room for others before that.
+/// Waits until the connection ends or is asked to close to make room for other connections. Returns `true` in the second case.
 async fn must_leave(ended: impl Future<Output = ()>, leave: &Receiver<()>) -> bool {
     let ended = async {
         ended.await;

@@ -1,4 +1,6 @@
-//! The daemon's side: keeps the process `discod ingress` running while the node serves public names, and gives it what it needs.
+//! The daemon's supervisor for the process `discod ingress`, the HTTP proxy for visitors. The supervisor keeps the process running while
+//! the node serves public names. It sends the process the table of routes and certificates, the listening sockets, and a connection to the
+//! process `discod links`.
 
 use super::{
     messages::{Message, Seen},
@@ -36,7 +38,7 @@ const LINKS_AGAIN: Duration = Duration::from_millis(100);
 /// The wait before the next try to open a port that another program uses.
 const PORT_AGAIN: Duration = Duration::from_secs(5);
 
-/// Where the node serves public names, or why it does not.
+/// The addresses at which the node serves public names, or the problem that prevents it from serving them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Facts {
     /// The address and port for HTTP.
@@ -73,7 +75,7 @@ impl Ingress {
 
     /// Replaces the table.
     pub fn set(&self, table: IngressTable) {
-        // The other end of the channel lives as long as the executor.
+        // Sending cannot fail, because the receiver lives as long as the executor.
         let _ = self.tables.try_send(table);
     }
 
@@ -81,7 +83,8 @@ impl Ingress {
         lock(&self.facts).clone()
     }
 
-    /// Requests of visitors that the process remembers. The batch is empty if the process does not run, or runs an older release.
+    /// Returns recent requests of visitors, which the process keeps in memory. The batch is empty if the process does not run, or runs an
+    /// older release.
     pub async fn requests(&self, wanted: Wanted) -> Batch {
         self.ask(Message::Requests(wanted)).await.unwrap_or_default()
     }
@@ -115,7 +118,8 @@ impl Supervisor {
                     Ok(next) => self.table = next,
                     Err(_) => return,
                 }
-                // A process from before the daemon's restart may still follow an older table.
+                // A process that was started before the daemon restarted may still use an older table. Send it the empty table, so that it
+                // exits.
                 if self.table.routes.is_empty()
                     && let Ok(stream) = connect(&self.place).await
                 {
@@ -129,7 +133,7 @@ impl Supervisor {
         }
     }
 
-    /// Stores the facts, so that they can be shown to people. Logs each problem once, when it begins.
+    /// Stores the facts, so that they can be shown to users. Logs each problem once, when it begins.
     fn learn(&self, facts: Facts) {
         let mut known = lock(&self.facts);
         if let Some(problem) = facts.problem.as_ref().filter(|_| known.problem != facts.problem) {
@@ -167,7 +171,7 @@ impl Supervisor {
             }
             let again = self.provide(&stream).await?;
             let next = async { self.tables.recv().await.ok().map(Some) };
-            // The process sends nothing now. It closes the connection when it ends, or when it has lost the process for links.
+            // The process sends nothing now. It closes the connection when it ends, or when it has lost its connection to `discod links`.
             let ended = async {
                 let _ = (&stream).read(&mut [0]).await;
                 None
@@ -187,7 +191,8 @@ impl Supervisor {
         }
     }
 
-    /// Gives the process what it does not have yet. Returns when to try again, if something is missing.
+    /// Sends the process the sockets that it does not have yet. If a socket cannot be opened now, returns how long to wait before the next
+    /// try.
     async fn provide(&self, stream: &Async<UnixStream>) -> io::Result<Option<Duration>> {
         wire::send(&mut &*stream, &Message::Look).await?;
         let seen: Seen = wire::receive(&mut &*stream).await?.ok_or(ErrorKind::UnexpectedEof)?;

@@ -1,4 +1,4 @@
-//! The header lines of a request and its answer: what a visitor may say, and what a task may see.
+//! Checks and rewrites the HTTP headers of requests and responses that pass between a visitor and a task.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Version,
@@ -24,7 +24,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// `None`: the request names no host, several, or one that cannot exist.
+    /// Returns `None` if the request names no host, several hosts, or an invalid host.
     pub fn of(parts: &Parts) -> Option<Host> {
         let mut named = parts.headers.get_all(HOST).iter();
         let authority = match (parts.uri.authority(), named.next(), named.next()) {
@@ -77,7 +77,7 @@ pub fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool
     for name in foreign {
         parts.headers.remove(name);
     }
-    // HTTP/2 may cut cookies into several lines, HTTP/1.1 has one (RFC 9113, 8.2.3).
+    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
     let cookies: Vec<&[u8]> = parts.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
         && let Ok(whole) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))

@@ -31,7 +31,7 @@ impl Default for Links {
 }
 
 impl Links {
-    /// Uses this connection from now on. `until_lost` returns when it has ended.
+    /// Uses this connection from now on. `until_lost` returns when the connection has closed.
     pub fn set(self: &Arc<Links>, stream: Async<UnixStream>, spawner: &Spawner) {
         let (links, stream) = (self.clone(), Arc::new(stream));
         *self.stream() = Some(stream.clone());
@@ -60,7 +60,7 @@ impl Links {
     /// Connects to a task.
     ///
     /// # Errors
-    /// No task accepts a connection, or the process `discod links` is not there now.
+    /// No task accepts a connection, or the process `discod links` is not connected now.
     pub async fn connect(&self, visit: &Visit) -> io::Result<(Visited, Box<dyn Stream>)> {
         let stream = self.stream().clone().ok_or(ErrorKind::NotConnected)?;
         let (ours, theirs) = UnixStream::pair()?;

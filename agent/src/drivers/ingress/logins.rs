@@ -1,4 +1,4 @@
-//! The passwords of services that are not for everybody (HTTP Basic authentication, RFC 7617), and a limit on wrong tries.
+//! Checks the passwords of password-protected services (HTTP Basic authentication, RFC 7617), and limits the number of failed attempts.
 
 use crate::model::{limits::WRONG_LOGINS_KEPT, secret::SecretValue};
 use base64::{Engine, engine::general_purpose::STANDARD};
@@ -11,24 +11,26 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Wrong tries from one address within `PERIOD`. After that, even the right password is refused until the period is over.
+/// The maximum number of failed attempts from one address within `PERIOD`. Once the limit is reached, even the right password is refused
+/// until the period is over.
 const WRONG_MAX: u32 = 10;
 pub const PERIOD: Duration = Duration::from_secs(60);
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Verdict {
     Welcome,
-    /// The visitor must send a password, or another one.
+    /// The password is missing or wrong, so the visitor is asked for it.
     Ask,
     TooManyTries,
 }
 
-/// The wrong tries of each address: how many, and when the first one was.
+/// For each address, the number of failed attempts and the time of the first failure.
 #[derive(Default)]
 pub struct Logins(Mutex<BTreeMap<Source, (u32, Instant)>>);
 
 impl Logins {
-    /// `shown`: the header `Authorization`. `known`: lines `user:password`.
+    /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` has the valid logins, one `user:password` per
+    /// line.
     pub fn check(&self, from: IpAddr, shown: Option<&[u8]>, known: &SecretValue) -> Verdict {
         let Some(shown) = shown else { return Verdict::Ask };
         let source = Source::of(from);
@@ -51,7 +53,7 @@ impl Logins {
     }
 }
 
-/// Compares the digests of all lines, even after a match, so that the time reveals nothing about a password.
+/// Compares the digests of all lines, even after a match, so that the timing reveals nothing about a password.
 fn is_known(shown: &[u8], known: &SecretValue) -> bool {
     let encoded = shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic ")).map(|(_, rest)| rest.trim_ascii());
     let Some(login) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else { return false };

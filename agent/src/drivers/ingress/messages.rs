@@ -1,4 +1,4 @@
-//! The messages from the daemon to the process `discod ingress`, in the form of `runner::wire`.
+//! The messages from the daemon to the process `discod ingress`, encoded as described in `runner::wire`.
 
 use super::requests::Wanted;
 use crate::model::ingress::IngressTable;
@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
-    /// The newest table.
+    /// The newest table of routes and certificates.
     #[n(0)]
     Table(#[n(0)] IngressTable),
     /// A connection to the process `discod links` follows (`drivers::descriptor`).
@@ -18,18 +18,18 @@ pub enum Message {
         #[n(0)]
         secure: bool,
     },
-    /// Asks what the process has. [`Seen`] follows.
+    /// Asks which sockets the process already has. The answer is [`Seen`].
     #[n(3)]
     Look,
-    /// Asks for requests of visitors. A [`super::Batch`] follows, and the connection ends.
+    /// Asks for requests of visitors. The process answers with a [`super::Batch`] and closes the connection.
     #[n(4)]
     Requests(#[n(0)] Wanted),
-    /// Asks how many requests there were. A list of [`super::Count`] follows, and the connection ends.
+    /// Asks how many requests there were. The process answers with a list of [`super::Count`] and closes the connection.
     #[n(5)]
     Counts,
 }
 
-/// What the process got from the daemon, perhaps before the daemon's restart.
+/// The sockets that the process has received from the daemon. The daemon has to ask, because it may have restarted since it sent them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Seen {
     #[n(0)]

@@ -1,13 +1,13 @@
 //! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `model/ingress.rs` has the table that says
 //! which names there are.
 //!
-//! A process of its own does this: `discod ingress`. It runs while the node serves public names, as a user of its own if the node runs as
-//! root. It needs no files and no rights: the daemon gives it the table with the certificates' keys, and the open ports. It reaches the
-//! tasks through the process `discod links` of its node, which knows the tasks on all nodes. So a daemon that restarts or hangs interrupts
-//! no visitor.
+//! A separate process, `discod ingress`, does this work. The process runs as long as the node serves public names. If the node runs as
+//! root, the process runs as a dedicated Unix user. It needs no files and no privileges, because the daemon sends it the table (including
+//! the certificates' private keys) and the listening sockets. It reaches the tasks through its node's process `discod links`, which can
+//! connect to tasks on all nodes. Requests never pass through the daemon, so visitors are not affected if the daemon restarts or hangs.
 //!
-//! `accept` takes connections, within the limits of `visitors`. `proxy` decides about each request, and `tasks` sends it to a task.
-//! `requests` remembers the newest ones. `handle` is the daemon's side.
+//! The module `accept` accepts connections, within the limits that `visitors` enforces. `proxy` checks and routes each request, and `tasks`
+//! sends the request to a task. `requests` remembers the most recent requests. `handle` is the code that runs in the daemon.
 
 mod accept;
 mod handle;

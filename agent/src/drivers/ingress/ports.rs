@@ -11,14 +11,14 @@ use std::{
     ops::Range,
 };
 
-/// The standard port, and a range of fallback ports that an ordinary user may open. The fallback ports are rarely used ones, so that common
-/// ports like 8080 stay free for the services on a person's own machine.
+/// The standard port, and a range of fallback ports that an ordinary user may open. We chose unusual fallback ports, so that common ports
+/// like 8080 stay free for other services on a developer's machine.
 type Ports = (u16, Range<u16>);
 const HTTP: Ports = (80, 8880..8900);
 const HTTPS: Ports = (443, 8843..8863);
 
-/// Opens the port for HTTP or HTTPS. On a person's own machine, this may use a fallback port, because no public name points to that machine
-/// anyway.
+/// Opens the port for HTTP or HTTPS. On a developer's machine, this function may use a fallback port if the standard port is not available.
+/// That does no harm, because no public name points to such a machine.
 ///
 /// # Errors
 /// The text says which port cannot be opened, and which program uses it.
@@ -66,7 +66,7 @@ async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<Tc
             }
             Err(error) => port_holder::explain(error, port),
         };
-        // The program that uses the port usually uses it at the other addresses too.
+        // Do not try the remaining addresses. A program that occupies the port usually occupies it at all addresses.
         if last.kind() == ErrorKind::AddrInUse {
             break;
         }

@@ -1,4 +1,4 @@
-//! `discod ingress`: the process itself.
+//! The main loop of the process `discod ingress`, the HTTP proxy for visitors.
 
 use super::{
     accept::{accept, tls},
@@ -30,22 +30,22 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look whether this process is still needed, and to close unused connections.
+/// How often to check whether this process is still needed, and to close unused connections.
 const LOOK: Duration = Duration::from_secs(2);
 const LOOK_WHEN_QUIET: Duration = Duration::from_secs(5);
-/// The first table must arrive within this time.
+/// The process exits if the daemon has not sent a routing table within this time after the start.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
-/// If too many visitors need more memory than this, only this process fails, and not the node. The limit includes the stacks of the
-/// threads, although they use little of them.
+/// The memory limit of this process. If a flood of visitors needs more memory, only this process fails, instead of the whole node. The
+/// threads' stacks count against the limit with their full size, although they are mostly unused.
 const DATA_BYTES_MAX: u64 = 96 * 1024 * 1024;
 /// If memory runs out, the kernel ends this process before the tasks and the daemon.
 const OOM_SCORE: i32 = 500;
 
-/// A process that may still fork, because it has no threads yet.
+/// The state of the process after its setup. The process has no threads yet at this point, so it can still fork.
 pub struct Prepared {
-    /// The daemon's socket.
+    /// The socket to which the daemon connects.
     listener: UnixListener,
-    /// This process is needed as long as the file exists.
+    /// This process exits when this file is deleted.
     life: File,
 }
 
@@ -57,7 +57,7 @@ impl Prepared {
     pub fn take() -> io::Result<Prepared> {
         let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("the daemon starts this process"))?;
         let life = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        // This comes before the change of the user, because after it only root may write the score.
+        // Set the score before changing the user, because afterwards only root may write the score.
         if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
             eprintln!("warning: the kernel may end other processes before this one if memory runs out: {error}");
         }
@@ -118,7 +118,7 @@ async fn until_unneeded(shared: &Shared, is_ours: impl Fn() -> bool) {
         let keeps_connections = shared.tasks.close_unused();
         let (before, now) = (visitors, shared.visitors.count());
         let is_quiet = now == 0 && !keeps_connections;
-        // The allocator keeps the memory that many visitors have needed.
+        // The allocator keeps freed memory. Return that memory to the kernel when the number of visitors has dropped.
         if now < before || is_quiet && !was_quiet {
             syscall::give_back_memory();
         }
@@ -147,8 +147,8 @@ async fn accept_daemon(shared: Arc<Shared>, sockets: Arc<VisitorSockets>, listen
     }
 }
 
-/// Serves one connection of the daemon. It ends when this process needs something from the daemon: then the daemon connects again, and asks
-/// what is missing.
+/// Serves one connection of the daemon. If this process loses its connection to `discod links`, this function closes the daemon's
+/// connection. The daemon then reconnects, asks which sockets are missing, and sends them.
 async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: Async<UnixStream>) -> io::Result<()> {
     // Only the daemon's main connection must end when the connection to `discod links` is lost. Queries (`Requests`, `Counts`) arrive as
     // the first message on separate connections, so do not watch for that loss until after the first message.

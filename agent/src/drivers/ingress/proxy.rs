@@ -1,4 +1,4 @@
-//! One request: to which service it goes, whether it may pass, and what the visitor gets.
+//! Handles one HTTP request: finds its service, checks whether the request is allowed, and builds the response for the visitor.
 
 use super::{
     headers::{self, Host},
@@ -23,7 +23,7 @@ use http_body::Body;
 use hyper::body::Incoming;
 use std::{convert::Infallible, sync::Arc};
 
-/// Where a certificate authority asks for the answer to a challenge (RFC 8555, 8.3).
+/// The path at which an ACME certificate authority fetches the response to its HTTP challenge (RFC 8555, 8.3).
 const CHALLENGE: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
 
@@ -51,7 +51,7 @@ fn refuse(status: StatusCode, why: &str) -> Refusal {
 
 impl Front {
     /// # Errors
-    /// None: each request gets an answer.
+    /// This function never fails. Errors become HTTP responses.
     pub async fn answer(self, request: Request<Incoming>) -> Result<Response<Reply>, Infallible> {
         let mut running = None;
         let answer = self.pass(request, &mut running).await.unwrap_or_else(|refusal| *refusal);
@@ -64,7 +64,8 @@ impl Front {
     /// Sets `running` as soon as the request's service is known.
     async fn pass(&self, mut request: Request<Incoming>, running: &mut Option<Running>) -> Result<Response<Reply>, Refusal> {
         let counted = self.visitor.begin();
-        // If the connection changed to HTTP/2, the service would get later requests without any check here.
+        // Never allow an upgrade to HTTP/2 (`h2c`). After an upgrade, this proxy only copies bytes, so later requests would reach the
+        // service unchecked.
         let may_change = |to: &HeaderValue| request.version() == Version::HTTP_11 && !to.as_bytes().eq_ignore_ascii_case(b"h2c");
         let upgrade = request.headers().get(UPGRADE).cloned().filter(may_change);
         let visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
@@ -77,7 +78,8 @@ impl Front {
         if let Some(answer) = self.challenge(&table, parts.uri.path()) {
             return Ok(answer);
         }
-        // A browser may use a connection that it opened for another name. This answer makes it open a new one (RFC 9110, 15.5.20).
+        // A browser may reuse a connection that it opened for another host name. Status 421 makes the browser open a new connection (RFC
+        // 9110, 15.5.20).
         if self.secure.as_ref().is_some_and(|name| **name != *host.name) {
             return Err(refuse(StatusCode::MISDIRECTED_REQUEST, ""));
         }
@@ -87,7 +89,8 @@ impl Front {
         if route.name.path != "/" && leads_up(parts.uri.path()) {
             return Err(refuse(StatusCode::BAD_REQUEST, "the path leads out of the public part"));
         }
-        // Another proxy before this one may have ended TLS. Then a redirect to HTTPS would repeat for ever.
+        // A proxy in front of this one may have terminated TLS. Treat such a request as secure, because a redirect to HTTPS would loop for
+        // ever.
         let was_secure = self.secure.is_some() || parts.headers.get("x-forwarded-proto").is_some_and(|proto| proto == "https");
         if let Some(to) = self.elsewhere(&table, &route, &called, &host, &parts.uri, was_secure) {
             let mut response = text(StatusCode::PERMANENT_REDIRECT, "");
@@ -131,7 +134,8 @@ impl Front {
         Some(Response::new(Reply::Text(Some(Bytes::from(format!("{token}.{}", table.thumbprint))))))
     }
 
-    /// Where the visitor must go instead: to the service's first name, or to HTTPS.
+    /// Returns the URL to redirect the visitor to, if a redirect is needed. A redirect leads from an alias to the service's first public
+    /// name, or from HTTP to HTTPS.
     fn elsewhere(&self, table: &Table, route: &Route, called: &Called, host: &Host, uri: &Uri, was_secure: bool) -> Option<String> {
         let name = route.redirect.as_ref().unwrap_or(&route.name);
         let has_certificate = table.certificate(&name.host).is_some() && *called != Called::Local;
@@ -174,8 +178,8 @@ impl Front {
     }
 }
 
-/// Whether a server could find a `..` segment in the path, and so leave the public folder. Some servers decode the path first, and some
-/// ignore what follows `;`.
+/// Whether a server could find a `..` segment in the path, and so serve something outside the public path prefix. Some servers decode the
+/// path first, and some ignore what follows `;`.
 fn leads_up(path: &str) -> bool {
     let path = path.to_ascii_lowercase().replace("%2e", ".").replace("%2f", "/").replace("%5c", "/").replace('\\', "/");
     path.split('/').any(|part| part.split(';').next() == Some(".."))

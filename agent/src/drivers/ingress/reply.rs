@@ -11,9 +11,9 @@ use std::{
 
 /// What a visitor gets.
 pub enum Reply {
-    /// A task's answer. When it has ended, its connection may carry the next request.
+    /// A task's response. When the body has been sent, the connection to the task can be reused for another request.
     Answer { body: Incoming, held: Option<(Lease, Request)> },
-    /// A text of this process.
+    /// A text that this process has generated itself, such as an error message.
     Text(Option<Bytes>),
 }
 
@@ -53,7 +53,8 @@ impl Body for Reply {
 
 impl Drop for Reply {
     fn drop(&mut self) {
-        // If hyper knows the body's length, it stops polling before `poll_frame` returns `None`. So give the connection back here.
+        // If hyper knows the body's length, it stops polling before `poll_frame` returns `None`. So return the task's connection to the
+        // pool here.
         if let Reply::Answer { body, held } = self
             && body.is_end_stream()
             && let Some((lease, _request)) = held.take()

@@ -1,6 +1,6 @@
 //! Counts the requests of visitors, and remembers the newest ones for `disco logs --requests`.
 //!
-//! They are in memory only, because this process can open no files. Without visitors, they need no memory.
+//! The requests are kept only in memory, because this process cannot open files. The memory is allocated only when requests arrive.
 
 use crate::{
     drivers::wall_clock::wall_ms,
@@ -18,15 +18,16 @@ use std::{
     time::Instant,
 };
 
-/// How many requests one message has.
+/// The maximum number of requests in one message to the daemon.
 const BATCH: usize = 64;
 /// Longer method names are cut off. All standard methods fit.
 const METHOD_CHARS_MAX: usize = 16;
 
-/// A request that has its answer.
+/// The record of a request that has been answered.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Answered {
-    /// The service's requests on this node have consecutive numbers. After a restart of this process, they continue with a higher one.
+    /// The request's sequence number. A service's requests on this node are numbered consecutively. After a restart of this process, the
+    /// numbering jumps to a higher value.
     #[n(0)]
     pub number: u64,
     /// When the answer began: milliseconds since 1970.
@@ -35,7 +36,7 @@ pub struct Answered {
     /// The method and the path. The query is left out, because it may contain secrets.
     #[n(2)]
     pub asked: String,
-    /// 0: the visitor left before the answer began.
+    /// The HTTP status, or 0 if the visitor disconnected before the answer began.
     #[n(3)]
     pub status: u16,
     /// The time until the answer began.
@@ -49,7 +50,7 @@ pub struct Answered {
 /// Which requests the daemon wants.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Wanted {
-    /// The full name.
+    /// The full name of the service.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -57,15 +58,15 @@ pub struct Wanted {
     /// Milliseconds since 1970.
     #[n(2)]
     pub since_ms: u64,
-    /// Only those with higher numbers.
+    /// Return only requests whose `number` is higher than this.
     #[n(3)]
     pub after: u64,
-    /// Only this many of the newest; 0: all.
+    /// Return only this many of the most recent requests. 0 means no limit.
     #[n(4)]
     pub newest: u32,
 }
 
-/// The oldest of the wanted requests. The daemon asks again for the others.
+/// One page of the wanted requests, oldest first. The daemon asks again to get the next page.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Batch {
     #[n(0)]
@@ -73,7 +74,7 @@ pub struct Batch {
     /// How many requests after [`Wanted::after`] were forgotten before the daemon asked.
     #[n(1)]
     pub missed: u64,
-    /// There are more.
+    /// More wanted requests follow after this batch.
     #[n(2)]
     pub has_more: bool,
 }
@@ -85,7 +86,7 @@ pub struct Count {
     pub service: String,
     #[n(1)]
     pub requests: u64,
-    /// Those that were answered with a status from 500 on.
+    /// How many of the requests were answered with a status of 500 or higher.
     #[n(2)]
     pub errors: u64,
 }
@@ -101,8 +102,8 @@ struct Known {
 }
 
 struct OfService {
-    /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that the service had in an earlier process, or
-    /// when it was last public.
+    /// The first request gets the number `begin + 1`. `begin` is higher than any number that the service's requests had before, either in
+    /// an earlier run of this process or in an earlier period in which the service was public.
     begin: u64,
     requests: u64,
     errors: u64,
@@ -132,8 +133,8 @@ impl Requests {
         let count = service.newest.iter().filter(is_wanted).count();
         let skipped = if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
         let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).cloned().collect();
-        // Count no missed requests in two cases: `wanted.after` comes from an earlier process, or the daemon asks about a single task. It
-        // is not known which task the forgotten requests belonged to.
+        // Report no missed requests if `wanted.after` is a number from an earlier run of this process. Also report none if the daemon asks
+        // about a single task, because we do not know which task the forgotten requests belonged to.
         let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
         Batch { requests, missed, has_more: count - skipped > BATCH }
@@ -142,13 +143,15 @@ impl Requests {
     fn note(&self, service: &str, mut request: Answered) {
         let mut known = self.known();
         if known.kept >= REQUESTS_KEPT {
-            // A busy service must not push out the requests of the others.
+            // Evict from the service with the most stored requests, so that a busy service does not push out the requests of other
+            // services.
             let most = known.services.values_mut().max_by_key(|service| service.newest.len());
             most.and_then(|service| service.newest.pop_front());
         } else {
             known.kept += 1;
         }
-        // Basing `begin` on the clock keeps the numbers rising: a service never gets more than a thousand requests in a millisecond.
+        // `begin` is the current time in microseconds. So it is higher than all earlier numbers, because no service gets more than one
+        // request per microsecond.
         let new = || OfService { begin: wall_ms() * 1_000, requests: 0, errors: 0, newest: VecDeque::new() };
         let of_service = known.services.entry(service.to_owned()).or_insert_with(new);
         of_service.requests += 1;

@@ -19,15 +19,15 @@ use std::{
     sync::{Arc, PoisonError, RwLock},
 };
 
-/// Browsers resolve all names below this one to the machine itself (RFC 6761, 6.3). So a person can try `example.org.localhost` before DNS
-/// knows `example.org`.
+/// Browsers resolve all names that end in `.localhost` to the local machine (RFC 6761, 6.3). So a user can test a site as
+/// `example.org.localhost` before `example.org` has a DNS record.
 const LOCAL: &str = ".localhost";
 
 #[derive(Default)]
 pub struct Table {
-    /// By host; the longest path comes first.
+    /// The routes of each host. The route with the longest path comes first.
     routes: BTreeMap<String, Vec<Arc<Route>>>,
-    /// The host for requests that name only an address.
+    /// The host whose routes apply when a request names an IP address instead of a host name.
     of_addresses: Option<String>,
     certificates: BTreeMap<String, Arc<CertifiedKey>>,
     pub thumbprint: String,
@@ -79,7 +79,8 @@ impl Table {
         self.routes.values().flatten().any(|route| route.service == service)
     }
 
-    /// The route for a request. `host`: as the request names it, in lower-case letters. `is_here`: the visitor is on this machine.
+    /// Finds the route for a request. `host` is the host that the request names, in lower case. `is_here` says whether the visitor is on
+    /// this machine.
     pub fn find(&self, host: &str, path: &str, is_here: bool) -> Option<(Arc<Route>, Called)> {
         let is_address = host.parse::<IpAddr>().is_ok() || host.trim_matches(['[', ']']).parse::<Ipv6Addr>().is_ok() || host == "localhost";
         let (host, called) = match host.strip_suffix(LOCAL) {
@@ -96,7 +97,7 @@ impl Table {
     }
 }
 
-/// `*.example.org` for `www.example.org`.
+/// Returns the wildcard name that covers `host`, such as `*.example.org` for `www.example.org`.
 fn any_below(host: &str) -> Option<String> {
     host.split_once('.').map(|(_, parent)| format!("*.{parent}"))
 }

@@ -1,8 +1,8 @@
 //! Sends requests to the tasks of a service: chooses the task, and keeps a few open connections for the next requests.
 //!
-//! Unused connections are kept for a second and a half, because servers close theirs after 2 s (gunicorn) or 5 s (Node.js). A request fails
-//! if the server closes the connection at the same time. Then this process sends the request again on a new connection, if the task did not
-//! get it yet or if it may be repeated.
+//! An idle connection is kept for only 1.5 s, because servers close idle connections after 2 s (gunicorn) or 5 s (Node.js). Even so, a
+//! server may close a connection just as a request is sent on it. This process then retries the request on another connection, provided
+//! that the request was not sent yet or is safe to repeat.
 
 use super::{
     links::{Links, Stream},
@@ -33,7 +33,7 @@ use std::{
 const KEPT_FOR: Duration = Duration::from_millis(1_500);
 /// How long to wait for a kept connection to become ready for the next request.
 const SETTLE: Duration = Duration::from_millis(20);
-/// A request waits this long for a task, for example while the only one restarts.
+/// How long a request waits for a task to become available, for example while a service's only task restarts.
 const PATIENCE: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(100);
 const TRIES: usize = 3;
@@ -56,7 +56,7 @@ struct Known {
     kept: BTreeMap<Target, Vec<(Instant, SendRequest<Outgoing>)>>,
 }
 
-/// A request that a task works on, and its connection.
+/// Represents a request in progress at a task. It is counted in `Known::busy`, and holds the connection to the task.
 pub struct Lease {
     tasks: Arc<Tasks>,
     target: Target,
@@ -157,7 +157,8 @@ impl Tasks {
             Visited::Direct { task } | Visited::Relayed { task } => task,
             Visited::Refused(why) => return Err(io::Error::new(ErrorKind::ConnectionRefused, why)),
         };
-        // The buffer size also limits the size of an answer's headers. Node.js does not accept larger headers either.
+        // The buffer size also limits the size of an answer's headers. This limit is acceptable, because Node.js does not accept larger
+        // headers either.
         let (sender, connection) =
             Builder::new().max_buf_size(ANSWER_PIECE_BYTES).handshake(HyperIo(stream)).await.map_err(io::Error::other)?;
         let running = async move {
@@ -179,7 +180,7 @@ impl Tasks {
         }
     }
 
-    /// One of the least busy tasks. Among equals, each gets its turn.
+    /// Chooses the task with the fewest requests in progress. Ties are broken by round robin.
     fn choose(&self, tasks: &[TaskNumber]) -> Option<TaskNumber> {
         let mut known = self.known();
         known.turn = known.turn.wrapping_add(1);
@@ -215,7 +216,7 @@ impl Lease {
         self.target.2
     }
 
-    /// The answer has ended, so the connection may carry the next request.
+    /// Returns the connection to the pool for reuse. Call this when the response has been read completely.
     pub fn give_back(mut self) {
         let Some(sender) = self.sender.take().filter(|sender| !sender.is_closed()) else { return };
         let mut known = self.tasks.known();

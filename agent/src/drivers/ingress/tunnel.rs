@@ -1,4 +1,4 @@
-//! Copies bytes in both directions after `101 Switching Protocols`, for example for a WebSocket. While no data flows, it holds no buffer.
+//! Copies bytes in both directions after `101 Switching Protocols`, for example for a WebSocket. An idle tunnel holds no buffer.
 
 use super::links::Stream;
 use futures_lite::future::zip;
@@ -24,16 +24,16 @@ pub async fn join(visitor: OnUpgrade, task: OnUpgrade) {
     if let Err(error) = both.await {
         log::debug!("a connection after an upgrade broke: {error}");
     }
-    // Tells both sides, so that neither waits for the other.
+    // Close both connections, so that neither the visitor nor the task keeps waiting.
     let _ = zip(futures_lite::AsyncWriteExt::close(&mut visitor), futures_lite::AsyncWriteExt::close(&mut task)).await;
 }
 
-/// The connection without hyper, and what hyper has read already.
+/// Takes the raw connection back from hyper. Also returns the bytes that hyper has already read from it.
 fn streams(upgraded: Upgraded) -> Option<(Box<dyn Stream>, Vec<u8>)> {
     upgraded.downcast::<HyperIo<Box<dyn Stream>>>().ok().map(|parts| (parts.io.0, parts.read_buf.to_vec()))
 }
 
-/// One direction. `rest`: bytes that the other side did not take yet.
+/// Copies in one direction. `rest` holds bytes that were read from `from` but not yet written to `to`.
 fn poll_copy(from: &mut dyn Stream, to: &mut dyn Stream, rest: &mut Vec<u8>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     loop {
         while !rest.is_empty() {

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// When the last part of an upload arrived. An upload may take hours, as long as more data arrives.
+/// When the last part of an upload arrived. An upload has no total time limit. It times out only if no more data arrives.
 pub struct Progress {
     begun: Instant,
     /// Milliseconds after `begun`.

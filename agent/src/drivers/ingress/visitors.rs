@@ -1,4 +1,4 @@
-//! The connections of visitors: how many there may be, and which one is closed when there are too many.
+//! Limits the number of visitors' connections, and chooses which connection to close when there are too many.
 
 use crate::model::limits::{VISITORS_IDLE_MAX, VISITORS_MAX, VISITORS_PER_ADDRESS_MAX};
 use async_channel::{Receiver, Sender};
@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look whether a connection that must close still has requests.
+/// How often to check whether a connection that was asked to close still has requests in progress.
 const LOOK: Duration = Duration::from_secs(1);
 
 pub struct Visitors {
@@ -28,7 +28,8 @@ struct Open {
     last: u64,
 }
 
-/// One connection. It counts until the last of its requests has ended: a WebSocket lives longer than the HTTP connection that began it.
+/// One connection of a visitor. It counts against the limits until its last request has ended, because a WebSocket outlives the HTTP
+/// connection that started it.
 pub struct Visitor {
     visitors: Arc<Visitors>,
     number: u64,
@@ -39,7 +40,7 @@ pub struct Visitor {
     leave: Sender<()>,
 }
 
-/// A request, its answer while that is being sent, or a WebSocket.
+/// A guard that marks the connection as busy. It is held during a request, while the response is being sent, and while a WebSocket is open.
 pub struct Request(Arc<Visitor>);
 
 impl Visitors {
@@ -52,7 +53,7 @@ impl Visitors {
     }
 
     /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request. `None`:
-    /// there are too many connections, in all or from this address.
+    /// there are too many connections, in total or from this address.
     pub fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
         let address = address.to_canonical();
         let mut open = self.open();
@@ -60,7 +61,8 @@ impl Visitors {
         if open.all.len() >= VISITORS_MAX || (from_here >= VISITORS_PER_ADDRESS_MAX && !address.is_loopback()) {
             return None;
         }
-        // Dropping the last reference to a visitor locks `open`. So these references must live longer than the lock.
+        // Dropping the last reference to a visitor locks `open`. So the references in `others` must be dropped only after the lock is
+        // released, or they could deadlock.
         let others: Vec<_> = match open.all.len() < VISITORS_IDLE_MAX {
             true => Vec::new(),
             false => open.all.values().filter_map(Weak::upgrade).collect(),
@@ -94,7 +96,8 @@ impl Visitor {
         Request(self.clone())
     }
 
-    /// Waits until the connection has no request, but at least for `LOOK`: meanwhile, hyper can close the connection properly.
+    /// Waits until the connection has no request in progress. Always waits at least `LOOK`, which gives hyper time to close the connection
+    /// cleanly.
     pub async fn until_idle(&self) {
         loop {
             async_io::Timer::after(LOOK).await;

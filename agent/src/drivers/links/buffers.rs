@@ -1,4 +1,4 @@
-//! Buffers that all connections of the process share, and the sizes of what moves through them.
+//! The buffers that all connections of the process `discod links` share, and the sizes of these buffers.
 
 use rustix::{
     io::Errno,
@@ -9,11 +9,13 @@ use std::{
     net::TcpStream,
 };
 
-/// How many bytes to copy at once. A piece and the byte for its kind fit into one TLS record (RFC 8446, 5.1).
+/// How many bytes to copy at once. A piece of this size, plus the one byte that gives the message's `Kind`, fits into one TLS record (RFC
+/// 8446, 5.1).
 pub const PIECE: usize = 16 * 1024 - 1;
-/// A whole encrypted record (RFC 8446, 5.2).
+/// The maximum size of an encrypted TLS record (RFC 8446, 5.2).
 pub const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
-/// An encrypted message: a record with data, and sometimes a short one before it that announces new keys.
+/// The maximum size of an encrypted message. A message is one data record, sometimes preceded by a short record that announces a key
+/// update.
 pub const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
 /// Only one connection uses the buffers at a time. So a connection without traffic needs no memory for them.
 pub struct Buffers {
@@ -30,7 +32,8 @@ impl Default for Buffers {
 }
 
 impl Buffers {
-    /// Moves one piece between two sockets inside the kernel, without waiting. Returns what `to` did not take; `None`: `from` has ended.
+    /// Moves one piece between two sockets inside the kernel, without waiting. Returns the bytes that `to` could not accept yet, or `None`
+    /// if `from` has reached its end.
     pub fn splice(&mut self, mut from: &TcpStream, to: &TcpStream) -> io::Result<Option<Vec<u8>>> {
         // After an error, the pipe is dropped with its content, so that no other connection gets these bytes.
         let (mut reader, writer) = self.pipe.take().map_or_else(io::pipe, Ok)?;
@@ -38,8 +41,8 @@ impl Buffers {
         let count = unless_blocked(splice(from, None, &writer, None, PIECE, SpliceFlags::NONBLOCK))?;
         if count == 0 {
             self.pipe = Some((reader, writer));
-            // splice(2) also stops at urgent data. Only read(2) gets past such data, and distinguishes the end of the stream from "no data
-            // yet".
+            // Nothing was moved, for one of three reasons: the stream has ended, no data has arrived yet, or splice(2) has stopped at TCP
+            // urgent data. So fall back to read(2), which distinguishes the first two cases and reads past urgent data.
             let count = from.read(&mut self.plain[..PIECE])?;
             return (count > 0).then(|| write_now(to, &self.plain[..count])).transpose();
         }
@@ -50,7 +53,7 @@ impl Buffers {
     }
 }
 
-/// Writes without waiting. Returns what the socket did not take.
+/// Writes without waiting. Returns the bytes that the socket could not accept yet.
 pub fn write_now(mut socket: &TcpStream, mut bytes: &[u8]) -> io::Result<Vec<u8>> {
     while !bytes.is_empty() {
         match socket.write(bytes) {

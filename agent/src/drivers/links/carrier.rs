@@ -1,6 +1,7 @@
-//! A TLS connection between the processes `discod links` of two nodes. It carries one connection of a link at a time.
+//! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes forward the TCP connections that one
+//! service makes to another service (a link). A carrier forwards one such connection at a time, and is then reused.
 //!
-//! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs only memory for its keys. Each
+//! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs memory only for its keys. Each
 //! message is one TLS record, and its first byte is its [`Kind`].
 
 use super::{
@@ -33,14 +34,14 @@ use std::{
 
 /// The protocol's name in the TLS handshake (ALPN). Each protocol between nodes has its own name, so no node confuses two protocols.
 const PROTOCOL: &[u8] = b"disco-link/1";
-/// Time limits: for connecting to one address, and for a TLS handshake.
+/// `CONNECT` is the time limit for connecting to one address. `HANDSHAKE` is the time limit for a TLS handshake.
 pub const CONNECT: Duration = Duration::from_secs(3);
 const HANDSHAKE: Duration = Duration::from_secs(5);
-/// How long the other node may take to answer a request, for which it connects to a task or to a third node.
+/// How long the other node may take to answer a request. Before it answers, it has to connect to a task or to a third node.
 pub const OPENED: Duration = Duration::from_secs(5);
 /// How many bytes the other side may send during the handshake.
 const HANDSHAKE_BYTES_MAX: usize = 16 * 1024;
-/// A connection whose data is not confirmed for this long is broken, for example because a cable was pulled.
+/// If sent data is not acknowledged within this time, the connection is considered broken, for example because a cable was pulled.
 const UNCONFIRMED_MS: u32 = 15_000;
 /// How many messages may wait in `waiting`.
 const WAITING_MAX: usize = 4;
@@ -52,8 +53,8 @@ pub struct Carrier {
     tls: RefCell<Tls>,
     /// The beginning of a record whose rest has not arrived yet.
     begun: RefCell<Vec<u8>>,
-    /// Set until the first `receive`, which must not wait for the socket: messages may have arrived with the end of the handshake. They are
-    /// in `begun`, or rustls has them already.
+    /// True until the first call of `receive`. That call must not wait for the socket, because messages may have arrived together with the
+    /// end of the handshake. Such messages are already in `begun` or inside rustls.
     is_unread: Cell<bool>,
     /// Encrypted bytes that the socket did not take yet.
     unsent: RefCell<Vec<u8>>,
@@ -74,7 +75,8 @@ enum Step {
 }
 
 impl Carrier {
-    /// Connects to the process on another node. `address`: the node's port.
+    /// Connects to the process on another node. `address` is the `host:port` of that node's daemon, which passes the connection on to the
+    /// process.
     ///
     /// # Errors
     /// The node cannot be reached, a different node answers, or the node's release is too old for links.
@@ -104,7 +106,7 @@ impl Carrier {
     /// Answers the process of another node, which has sent its greeting.
     ///
     /// # Errors
-    /// The other side is not a node of this cluster.
+    /// The handshake fails, or the other side is not a node of this cluster.
     pub async fn accept(keys: &Keys, socket: Async<TcpStream>) -> io::Result<Carrier> {
         let _stranger = keys.admit(socket.get_ref().peer_addr()?.ip()).ok_or(ErrorKind::ConnectionRefused)?;
         // Wait for data first: a connection that sends nothing must not block the handshakes of others.
@@ -154,8 +156,8 @@ impl Carrier {
         if is_read { Ok(self.socket) } else { Err(ErrorKind::InvalidData.into()) }
     }
 
-    /// Encrypts one message and sends it, as far as the socket takes it now. `flush` sends the rest. `sealed`: a buffer for the encrypted
-    /// bytes.
+    /// Encrypts one message and sends as much of it as the socket accepts without blocking. `flush` sends the rest. `sealed`: a buffer for
+    /// the encrypted bytes.
     ///
     /// # Errors
     /// The connection is broken.
@@ -172,7 +174,7 @@ impl Carrier {
         }
     }
 
-    /// Keeps the order of the records: what waits is sent first.
+    /// Writes encrypted bytes to the socket. If earlier bytes are still unsent, queues the new bytes behind them to keep the order.
     fn push(&self, bytes: &[u8]) -> io::Result<()> {
         let mut unsent = self.unsent.borrow_mut();
         if unsent.is_empty() {
@@ -196,7 +198,7 @@ impl Carrier {
         Ok(())
     }
 
-    /// Sends one message that is not data of a connection, and waits until the socket has taken it.
+    /// Sends one control message, and waits until the socket has taken it.
     ///
     /// # Errors
     /// The connection is broken.
@@ -206,7 +208,7 @@ impl Carrier {
         self.flush().await
     }
 
-    /// Waits for data, and passes the messages in it to `take` until that returns `true`. Later messages wait for the next call. Returns
+    /// Waits for data, and passes the messages in it to `take` until `take` returns `true`. Later messages wait for the next call. Returns
     /// whether `take` has returned `true`.
     ///
     /// # Errors
@@ -315,7 +317,7 @@ pub async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
 }
 
 /// # Errors
-/// As `work`, or `TimedOut`.
+/// The error of `work`, or `TimedOut` if `work` takes longer than `time`.
 pub async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
     let late = async {
         async_io::Timer::after(time).await;
@@ -399,7 +401,7 @@ fn seal<Data>(status: UnbufferedStatus<'_, '_, Data>, message: &[u8], sealed: &m
             *length += traffic.encrypt(message, &mut sealed[*length..]).map_err(io::Error::other)?;
             Ok(true)
         }
-        // TLS changes its keys first.
+        // rustls must send a key update before the message.
         ConnectionState::EncodeTlsData(mut data) => {
             *length += data.encode(&mut sealed[*length..]).map_err(io::Error::other)?;
             Ok(false)
@@ -412,7 +414,7 @@ fn seal<Data>(status: UnbufferedStatus<'_, '_, Data>, message: &[u8], sealed: &m
     }
 }
 
-/// Decrypts records. Returns how many bytes it has used, and whether to call it again.
+/// Decrypts records. Returns how many bytes it has used, and whether this function must be called again.
 fn open<Data>(
     status: UnbufferedStatus<'_, '_, Data>,
     answers: &mut Vec<u8>,

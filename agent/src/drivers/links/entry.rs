@@ -1,4 +1,6 @@
-//! The beginning of a link: a task of this node has connected to one of its links, or a visitor to a public port.
+//! The calling end of a link (a link lets one service connect to another). This module serves a connection that a task of this node has
+//! made to one of its links, or that a visitor has made to a public port. It finds a task of the target service and forwards the
+//! connection. For a task on another node, it uses a carrier, which is a reusable TLS connection to that node.
 
 use super::{
     carrier::{Carrier, OPENED, dial, within},
@@ -24,7 +26,7 @@ use std::{
 
 /// How long to look for a task that answers.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Another node may learn about a new task up to this much later than this node. A worker asks for news each second.
+/// Another node may learn about a new task up to this much later than this node. A worker asks the leader for updates once per second.
 const TABLES_DIFFER: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(100);
 /// Send keepalive packets after this idle time. The kernel forgets a redirected connection after five days without packets
@@ -56,7 +58,8 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    // A future keeps the memory of its largest step until it ends. So this step is boxed: most connections live much longer than it.
+    // A future keeps the memory of its largest step until it ends. So this step is boxed, which frees its memory as soon as the step is
+    // done. Most connections stay open much longer.
     let (_, upstream) = Box::pin(connect_upstream(shared, service, target, port, None)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
@@ -72,8 +75,9 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     relayed
 }
 
-/// Tries one task after the other, beginning with `wanted`. None of the caller's data has been forwarded yet, so the caller does not notice
-/// a failed attempt. Also returns the task that was reached. There is none if the service is outside the cluster.
+/// Connects to a task of `target`. Tries one task after the other, beginning with `wanted`. None of the caller's data has been forwarded
+/// yet, so the caller does not notice a failed attempt. Also returns the task that was reached. The task is `None` if the service is
+/// outside the cluster.
 ///
 /// # Errors
 /// No task has accepted the connection.
@@ -119,7 +123,8 @@ pub async fn connect_upstream(
                 break;
             }
         }
-        // The other node refuses the connections of a task that has just started, until it learns that this node runs the task.
+        // If the calling task has only just started, the other node may not know about it yet, and refuses its connections. So retry after
+        // a refusal, for up to `TABLES_DIFFER`.
         if !has_task || last.kind() != ErrorKind::ConnectionRefused || begun.elapsed() >= TABLES_DIFFER {
             failed(&last.to_string(), true);
             return Err(last);
@@ -144,9 +149,10 @@ fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_av
     Some(left.remove(next))
 }
 
-/// `has_choice`: a task on another node can take the connection.
+/// Opens the connection to a task on another node. `has_choice` says whether a further node has a task that could take the connection. If
+/// so, this function fails after the first timeout instead of trying more carriers.
 async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
-    // A kept carrier may have broken while it was idle. If none works, a new carrier shows whether the node is reachable.
+    // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.
     while let Some(carrier) = shared.existing(endpoint.node).await {
         match ask(shared, &carrier, open).await {
             Ok(()) => return Ok(carrier),

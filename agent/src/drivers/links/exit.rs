@@ -1,4 +1,5 @@
-//! The end of a link: connects to a task of this node, for a caller on this node or on another one.
+//! The receiving end of a link (a link lets one service connect to another). This module connects to a task of this node on behalf of a
+//! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
 
 use super::{
     carrier::{CONNECT, Carrier, dial, within},
@@ -31,7 +32,7 @@ use std::{
 /// node has closed.
 const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 
-/// Serves one process of another node until it closes its carrier.
+/// Serves a carrier that another node has opened, until that node closes it.
 ///
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
@@ -49,7 +50,8 @@ pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<(
     }
 }
 
-/// Connects the other node to tasks of this one, until it closes the carrier. `message`: the first message that arrived on the carrier.
+/// Connects the other node to tasks of this node, until the other node closes the carrier. `message`: the first message that arrived on the
+/// carrier.
 ///
 /// # Errors
 /// As [`serve`].
@@ -81,15 +83,16 @@ pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, 
     }
 }
 
-/// A node may connect only for its own tasks, and only if their service declares the link. So a compromised node reaches no more than its
-/// tasks may reach.
+/// A node may connect only for its own tasks, and only if their service declares the link. So a compromised node can reach only the
+/// services that its tasks may reach.
 fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
     let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
     let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));
     declared.is_some_and(|caller| if caller.service.is_empty() { is_public() } else { caller.nodes.contains(&node) })
 }
 
-/// Connects to a task of this node. The task does not see 127.0.0.1 as the caller's address: many databases accept that without a password.
+/// Connects to a task of this node. The connection's source address is never 127.0.0.1, because many databases accept connections from that
+/// address without a password.
 ///
 /// # Errors
 /// The task does not run here, or does not listen on the port.
@@ -118,14 +121,15 @@ pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     }
 }
 
-/// Connects to a loopback address, and uses the same address as the source. Otherwise the kernel would choose 127.0.0.1. Nodes of the
-/// provider `local` have such addresses.
+/// Connects to a loopback address, and uses the same address as the source. Otherwise the kernel would choose 127.0.0.1. This is needed for
+/// nodes of the provider `local`, each of which has its own loopback address.
 async fn dial_from_own_address(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| Ok(net::bind(socket, &SocketAddr::new(address.ip(), 0))?)).await
 }
 
-/// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. Then the packets
-/// must not leave the node through a gateway: another machine may have the same address.
+/// Connects to a container of this node. If the container has just ended, the node has no route to its address any more. The kernel would
+/// then send the packets to the default gateway, where they could reach another machine with the same address. So this socket is set to use
+/// no gateway.
 async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| syscall::avoid_gateways(socket)).await
 }

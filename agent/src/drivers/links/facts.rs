@@ -1,4 +1,4 @@
-//! What the process `discod links` remembers about each link, for `disco link why`.
+//! Connection statistics that the process `discod links` keeps for each link from one service to another. `disco link why` shows them.
 
 use crate::model::link::LinkTable;
 use minicbor::{Decode, Encode};
@@ -7,13 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// A longer reason is cut off.
+/// The message of a failure is truncated to this length.
 const REASON_BYTES_MAX: usize = 200;
 
 /// What one node knows about the connections from one service to another.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkFacts {
-    /// The full names of both services. The first one is empty for visitors of a public port.
+    /// `service` is the full name of the calling service, and `target` is the full name of the called service. `service` is empty for
+    /// visitors of a public port.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -21,7 +22,7 @@ pub struct LinkFacts {
     /// Connections that are open now.
     #[n(2)]
     pub open: u64,
-    /// Connections since the process began: those that reached a task, and those that did not.
+    /// `opened` counts the connections that reached a task since the process started. `failed` counts the connections that reached no task.
     #[n(3)]
     pub opened: u64,
     #[n(4)]
@@ -29,7 +30,7 @@ pub struct LinkFacts {
     /// The newest failure, and how long ago it was, in milliseconds.
     #[n(5)]
     pub last_failure: Option<(String, u64)>,
-    /// How many tasks take connections now, and at which ports.
+    /// How many tasks of the target accept connections now. `ports` lists their ports.
     #[n(6)]
     pub tasks: u32,
     #[n(7)]
@@ -68,7 +69,7 @@ impl Facts {
         counts.open = counts.open.saturating_sub(1);
     }
 
-    /// One try has failed. `is_last`: no other task was left to try.
+    /// Records a failed attempt to connect to a task. `is_last`: no other task was left to try.
     pub fn failed(&mut self, service: &str, target: &str, why: &str, is_last: bool) {
         let counts = self.of(service, target);
         counts.failed += u64::from(is_last);

@@ -1,4 +1,5 @@
-//! The daemon's side: keeps the process `discod links` running while the node needs it, and passes on what it must know.
+//! The daemon's supervisor for the process `discod links`, which forwards connections between services. The supervisor keeps the process
+//! running while the node needs it. It sends the process the table of links, and the connections that arrive from other nodes.
 
 use super::{
     LinkFacts, SOCKET,
@@ -41,8 +42,8 @@ pub struct Place {
     pub folder: PathBuf,
     /// The runner's socket.
     pub runner: PathBuf,
-    /// The service manager has started the runner. Then the runner starts these processes too, so that they keep running when the service
-    /// manager restarts the daemon.
+    /// Whether the service manager (systemd) has started the runner. If so, the runner starts these processes too, so that they keep
+    /// running when the service manager restarts the daemon.
     pub is_service: bool,
 }
 
@@ -73,11 +74,11 @@ impl Links {
 
     /// Replaces the table.
     pub fn set(&self, table: LinkTable) {
-        // The other end of the channel lives as long as the executor.
+        // Sending cannot fail, because the receiver lives as long as the executor.
         let _ = self.tables.try_send(table);
     }
 
-    /// Passes on a connection that another node's process has made to this node's port.
+    /// Passes a connection to this node's `discod links`. Another node's `discod links` has opened the connection to the daemon's port.
     pub fn take(&self, connection: TcpStream) {
         let place = self.place.clone();
         let pass = async move {
@@ -106,7 +107,7 @@ impl Links {
     /// Connects to a port of a task of this node, from inside the task's network. So this also works if the task listens only at 127.0.0.1.
     ///
     /// # Errors
-    /// The reason, as text for people: for example, nothing listens on the port.
+    /// A message for the user, for example that nothing listens on the port.
     pub async fn connect_inside(&self, task: TaskNumber, port: u16) -> io::Result<Async<TcpStream>> {
         match runner::ask(&self.place.runner, LinkRequest::Connect { task, port }).await? {
             (_, Some(socket)) => Async::new(TcpStream::from(socket)),
@@ -114,7 +115,7 @@ impl Links {
         }
     }
 
-    /// What the process remembers about each link. Empty if it does not run.
+    /// Returns the process's statistics for each link. The list is empty if the process is not running.
     ///
     /// # Errors
     /// It does not answer.
@@ -137,7 +138,8 @@ async fn keep_running(place: Arc<Place>, tables: Receiver<LinkTable>) {
                 Ok(next) => table = next,
                 Err(_) => return,
             }
-            // A process from before the daemon's restart may still follow an older table.
+            // A process that was started before the daemon restarted may still use an older table. Send it the empty table, so that it
+            // exits.
             if table.is_empty()
                 && let Ok(stream) = connect(&place).await
             {

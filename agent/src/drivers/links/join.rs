@@ -1,9 +1,11 @@
-//! Links between two nodes that cannot be called, for example because each is behind a router. Both have connected to a third node, which
-//! joins the two connections.
+//! Connects two nodes that both accept no incoming connections, for example because each is behind a NAT router. Both nodes connect to a
+//! third node, which joins the two connections. Each connection to the third node is a carrier, a TLS connection between two `discod links`
+//! processes.
 //!
-//! The caller asks for the other node (`Through`). The third node takes a carrier that the other node has offered, and announces the change
-//! on it (`Join`). When both ends have been told, they begin TLS with each other on the joined connection. So the third node copies bytes
-//! that it cannot read, and the called node checks the caller as always.
+//! The calling node sends `Through` to the third node, naming the node that it wants to reach. That node has already opened an idle carrier
+//! to the third node (see `offers`). The third node takes this carrier and sends `Join` on it. Then the two end nodes start a new TLS
+//! session with each other over the joined connection. So the third node only copies bytes that it cannot decrypt, and the called node
+//! authenticates the caller as usual.
 
 use super::{
     carrier::{Carrier, OPENED, within},
@@ -17,10 +19,10 @@ use std::{
     rc::Rc,
 };
 
-/// Connects to a node over a third one.
+/// Connects to `node` through the node `third`.
 ///
 /// # Errors
-/// One of the two nodes does not answer, or the third one refuses.
+/// `node` or `third` does not answer, or `third` refuses.
 pub async fn connect(shared: &Shared, third: &Relay, node: NodeId) -> io::Result<Carrier> {
     let carrier = Carrier::connect(&shared.keys, third.node, &third.address).await?;
     carrier.tell(&shared.buffers, Kind::Through, &codec::encode(&node)).await?;
@@ -56,7 +58,7 @@ pub async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::R
     }
 }
 
-/// Takes a carrier that the node has offered, and prepares it for another node.
+/// Takes an idle carrier that `node` has offered, and tells `node` that another node will take over the connection.
 async fn take(shared: &Shared, node: NodeId) -> io::Result<Carrier> {
     while let Some(carrier) = shared.existing(node).await.and_then(Rc::into_inner) {
         let announced = async {

@@ -1,4 +1,4 @@
-//! This node's key and certificates, for the TLS connections between the processes of two nodes.
+//! This node's key and certificates, for the TLS connections between the `discod links` processes of two nodes.
 
 use crate::drivers::pki::{KeyFiles, Trust};
 use smol::lock::Semaphore;
@@ -11,11 +11,12 @@ use std::{
     time::SystemTime,
 };
 
-/// How many TLS handshakes may run at the same time, in each direction. Each needs several kilobytes.
+/// How many incoming TLS handshakes may run at the same time. Each handshake needs several kilobytes.
 const HANDSHAKES_MAX: usize = 16;
-/// The same for handshakes that this node begins. Their buffers leave holes in the heap, between the connections that stay.
+/// How many outgoing TLS handshakes may run at the same time. The limit is low because their buffers fragment the heap: they are allocated
+/// between the allocations of long-lived connections.
 const OWN_HANDSHAKES_MAX: usize = 8;
-/// How many connections may exist that have not shown a certificate yet: in all, and from one address.
+/// Limits on connections that have not presented a certificate yet: in total, and from one address.
 const STRANGERS_MAX: usize = 128;
 const STRANGERS_PER_ADDRESS_MAX: usize = 8;
 pub struct Keys {
@@ -43,7 +44,8 @@ impl Keys {
         }
     }
 
-    /// Counts a connection until the result is dropped. `None`: there are too many.
+    /// Counts a connection that has not presented a certificate yet, until the returned guard is dropped. Returns `None` if there are too
+    /// many such connections.
     pub fn admit(&self, from: IpAddr) -> Option<Stranger<'_>> {
         let mut strangers = self.strangers.borrow_mut();
         let same = strangers.iter().filter(|address| **address == from).count();
@@ -53,7 +55,7 @@ impl Keys {
         })
     }
 
-    /// This node's certificates, as the daemon has stored them last.
+    /// Returns this node's certificates. Reloads them if the daemon has written a new certificate file.
     ///
     /// # Errors
     /// The files cannot be read.

@@ -1,4 +1,5 @@
-//! The sockets at which links and public ports begin. They follow the table: a link listens only on the ports at which a task of its target
+//! The listening sockets for links and public ports. (A link lets the tasks of one service connect to another service, its target.) This
+//! module opens and closes the sockets to match the daemon's table of links. A link listens only on the ports at which a task of its target
 //! can be reached.
 
 use super::{entry, runner, shared::Shared};
@@ -37,10 +38,11 @@ pub struct Listeners {
 
 /// The open ports of one task's links.
 enum Opened {
-    /// The task has a network of its own, in which firewall rules redirect the connections of all links to one socket. The future ends with
-    /// the task.
+    /// The task has a network of its own, in which firewall rules redirect the connections of all links to one socket. `accepting` finishes
+    /// when the task exits.
     OwnNetwork { ports: BTreeSet<LinkPort>, accepting: Task<()> },
-    /// Each port has a socket of its own, at an address of the node. The second future ends with the task.
+    /// The task shares the node's network, and each port has its own socket at an address of the node. The second field is a future that
+    /// finishes when the task exits.
     NodeNetwork(BTreeMap<LinkPort, Task<()>>, Task<()>),
 }
 
@@ -67,7 +69,7 @@ impl Listeners {
         for port in &setting.table.published {
             if !shared.published.borrow().contains_key(port) {
                 match publish(shared, port, &setting.host).await {
-                    // A newer table may have come meanwhile.
+                    // Keep the socket only if the port is still wanted, because a newer table may have arrived during `publish`.
                     Ok(accepting) if shared.setting().table.published.contains(port) => {
                         shared.published.borrow_mut().insert(port.clone(), accepting);
                     }
@@ -99,7 +101,7 @@ impl Listeners {
                 let mut open = BTreeMap::new();
                 let opened = open_on_node(shared, task, &mut open, &wanted).await;
                 self.tasks.insert(task, Opened::NodeNetwork(open, ending));
-                // Closing the connection to the runner lets the task's program start.
+                // The runner delays the start of the task's program until this connection is closed, so that the ports are open first.
                 drop(asked);
                 opened
             }
@@ -128,11 +130,11 @@ fn process(pid: u32, started: u64) -> io::Result<Async<ProcessHandle>> {
 /// Waits until the task's first process has ended.
 async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
     let _ = process.readable().await;
-    // The task may start again.
+    // Trigger an update of the listeners, because the task may be restarted and then needs new sockets.
     shared.has_changed();
 }
 
-/// The ports on which at least one task of the link's target listens. For a target outside the cluster: its port.
+/// The ports on which at least one task of the link's target listens. For a target outside the cluster, the port of its address.
 fn ports_of<'a>(table: &'a LinkTable, link: &Link) -> impl Iterator<Item = u16> + use<'a> {
     let target = table.targets.get(&link.target);
     let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());
@@ -175,7 +177,7 @@ fn public_address(host: &str) -> IpAddr {
     }
 }
 
-/// Opens a port. Asks the runner if this process has no right to do so: ports below 1024 need more rights.
+/// Opens a port. If this process lacks the permission, as it may for ports below 1024, it asks the runner to open the port.
 async fn listen(shared: &Shared, address: SocketAddr) -> io::Result<Async<TcpListener>> {
     match Async::<TcpListener>::bind(address) {
         Err(error) if error.kind() == ErrorKind::PermissionDenied => {}

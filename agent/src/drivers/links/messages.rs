@@ -1,9 +1,10 @@
-//! The messages from the daemon to the process `discod links`, in the form of `runner::wire`, and those between two such processes.
+//! The messages from the daemon to the process `discod links`, encoded as described in `runner::wire`. Also the messages between the
+//! `discod links` processes of two nodes. These travel over a reusable TLS connection that is called a carrier.
 
 use crate::model::{ids::NodeId, link::LinkTable, task::TaskNumber};
 use minicbor::{Decode, Encode};
 
-/// From the daemon. The first message of a connection says what the connection is for.
+/// A message from the daemon. The first message of a connection says what the connection is for.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Message {
     /// The newest table. More tables can follow on the same connection.
@@ -12,7 +13,7 @@ pub enum Message {
     /// Another node's process has connected to this node's port. The socket follows (`drivers::descriptor`).
     #[n(1)]
     Carrier,
-    /// Asks for the facts about the links of this node. A list of [`super::LinkFacts`] follows.
+    /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkFacts`].
     #[n(2)]
     Facts,
     /// The process `discod ingress` asks for tasks on this connection from now on, with [`Visit`].
@@ -27,7 +28,7 @@ pub struct Visit {
     /// The full name of the service.
     #[n(0)]
     pub target: String,
-    /// The port that it declares.
+    /// The port that the service declares.
     #[n(1)]
     pub port: u16,
     /// The task to try first.
@@ -50,7 +51,7 @@ pub enum Visited {
         #[n(0)]
         task: Option<TaskNumber>,
     },
-    /// The reason why there is no connection, as text for people.
+    /// The connection failed. Contains the reason, as a message for the user.
     #[n(2)]
     Refused(#[n(0)] String),
 }
@@ -78,13 +79,15 @@ pub enum Kind {
     Open = 2,
     /// The task has accepted the connection.
     Opened = 3,
-    /// The reason why there is no connection, as text for people.
+    /// The connection failed. Contains the reason, as a message for the user.
     Refused = 4,
-    /// The sender cannot be called. So the receiver may open connections on this carrier, although the sender created the carrier.
+    /// The sender accepts no incoming connections, so it has opened this carrier for the receiver to use. The receiver may send `Open` on
+    /// it.
     Offer = 5,
-    /// A [`NodeId`] follows. That node cannot be called, so the sender wants to reach it through the receiver.
+    /// A [`NodeId`] follows. That node accepts no incoming connections, so the sender wants to reach it through the receiver.
     Through = 6,
-    /// From now on, the connection leads to another node. Both begin TLS anew, so the node between them cannot read the data.
+    /// From now on, the connection leads to another node. The two end nodes start a new TLS session, so the node between them cannot read
+    /// the data.
     Join = 7,
 }
 
@@ -105,7 +108,7 @@ pub struct Open {
     pub target: String,
     #[n(2)]
     pub task: TaskNumber,
-    /// The port as the caller names it.
+    /// The port to which the caller connected. The task may really listen on a different port.
     #[n(3)]
     pub port: u16,
 }

@@ -1,12 +1,15 @@
-//! Carries connections between services, on one node or between nodes. `model/link.rs` has the table that says which connections exist.
+//! Forwards TCP connections between services, on one node or between nodes. A link allows one service to connect to another.
+//! `model/link.rs` has the table of all links.
 //!
-//! A process of its own does this: `discod links`. It runs while the node has links or public ports. So a daemon that restarts or hangs
-//! interrupts no connection, and busy connections do not delay the daemon's heartbeats.
+//! A separate process, `discod links`, does this work. The process runs as long as the node has links or public ports. Because it is
+//! separate from the daemon, connections survive when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
+//! heartbeats.
 //!
-//! A connection begins at an `entry`: a task of this node has called a link, or a visitor has called a public port. If the other task is on
-//! this node too, the process copies the bytes between two sockets (`relay`). Otherwise it uses a `carrier`, a TLS connection to the
-//! process of the other node, which ends at an `exit`. Carriers come in at the node's only port. The daemon accepts them and passes them
-//! on. A node that others cannot call `offers` carriers to them. A third node can `join` the connections of two such nodes.
+//! The module `entry` receives a connection that a task of this node makes to a link, or that a visitor makes to a public port. If the
+//! target task is on this node too, `relay` copies the bytes between the two sockets. Otherwise the bytes travel over a `carrier`, which is
+//! a TLS connection to the other node's `discod links`. There, the module `exit` connects to the task. A carrier arrives at the daemon's
+//! port, and the daemon passes the socket to `discod links`. If a node accepts no incoming connections, it opens carriers for the other
+//! nodes in advance (`offers`). Two such nodes reach each other through a third node (`join`).
 
 mod buffers;
 mod carrier;

@@ -1,7 +1,9 @@
-//! Lets other nodes connect to the tasks of a node that they cannot call, for example because it is behind a router.
+//! Lets other nodes reach the tasks of this node even though this node accepts no incoming connections, for example because it is behind a
+//! NAT router.
 //!
-//! This node connects to them instead, and offers the carrier. The other node adds the carrier to its unused carriers, and opens its next
-//! connection on it. Then this node offers another carrier.
+//! Traffic between two nodes travels over a carrier, a TLS connection that the calling node normally opens. Here, this node opens the
+//! carrier in advance and offers it to the other node. The other node stores the carrier and uses it for its next connection to this node.
+//! As soon as the carrier is used, this node offers a new one.
 
 use super::{
     carrier::{Carrier, OPENED, within},
@@ -70,7 +72,8 @@ async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carr
     Ok((carrier, first))
 }
 
-/// Another node, which cannot be called either, takes over the connection. See `join`.
+/// Handles a `Join` message: the other end has joined this connection to a third node, which accepts no incoming connections either. Starts
+/// a new TLS session with that node and serves it. See the module `join`.
 async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;

@@ -1,4 +1,4 @@
-//! `discod links`: the process itself.
+//! The main loop of the process `discod links`, which forwards connections between services.
 
 use super::{
     SOCKET, exit,
@@ -29,25 +29,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to wait after a failure before the next try: at first, and at most.
+/// The first and the longest delay before a retry. The delay doubles after each failure.
 const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_millis(250);
-/// How often to look whether this process is still needed.
+/// How often to check whether this process is still needed.
 const LOOK: Duration = Duration::from_secs(5);
-/// The first table must arrive within this time.
+/// The process exits if the daemon has not sent a table of links within this time after the start.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 
-/// A process whose socket exists, but which has no threads yet, so that it may still fork.
+/// The state of the process after it has created its socket. The process has no threads yet at this point, so it can still fork.
 pub struct Prepared {
     folder: PathBuf,
     runner: PathBuf,
     listener: UnixListener,
-    /// As long as this process keeps the lock, no other one serves the same node.
+    /// As long as this process keeps the lock, no other `discod links` process serves the same node.
     _lock: File,
 }
 
 impl Prepared {
-    /// `folder`: the daemon's data dir. `runner`: the runner's socket. `None`: another process serves this node already.
+    /// `folder` is the daemon's data dir, and `runner` is the runner's socket. Returns `None` if another process already serves this node.
     ///
     /// # Errors
     /// The folder cannot be used.
@@ -88,7 +88,8 @@ impl Prepared {
     }
 }
 
-/// Follows each new table. Returns when the process is not needed any more, or when its folder was deleted or given to another process.
+/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or when its socket file was
+/// deleted or replaced by another process.
 async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
     loop {
@@ -142,7 +143,8 @@ async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> 
             }
             Message::Carrier => {
                 let socket = Async::new(TcpStream::from(descriptor::receive(&stream).await?))?;
-                // Close the daemon's connection to save a file descriptor: the link's connection needs two of its own.
+                // Close the connection to the daemon now, to save a file descriptor. The forwarded connection already needs two descriptors
+                // while it is open.
                 drop(stream);
                 if let Err(error) = exit::serve(shared.clone(), socket).await {
                     log::debug!("a connection from another node ended: {error}");

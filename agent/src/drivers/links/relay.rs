@@ -1,7 +1,7 @@
-//! Copies bytes between two sockets, or between a socket and a carrier.
+//! Copies bytes between two sockets, or between a socket and a carrier (a TLS connection to another node).
 //!
-//! Bytes wait in the kernel's buffers, not here: a side is read only when the other side can take a whole piece. So a slow reader costs
-//! this process no memory.
+//! The relay reads from one side only when the other side can accept a whole piece (`buffers::PIECE`). Pending bytes therefore stay in the
+//! kernel's buffers. So a slow reader costs this process no memory.
 
 use super::{
     buffers::{Buffers, write_now},

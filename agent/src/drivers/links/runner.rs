@@ -1,4 +1,4 @@
-//! Asks the runner to do what this process has no right to do.
+//! Sends the runner requests for operations that need more privileges than this process has.
 
 use crate::drivers::{
     descriptor,
@@ -15,12 +15,12 @@ use std::{
 /// Returns the answer, and the socket that comes with [`LinkAnswer::Socket`].
 ///
 /// # Errors
-/// The runner does not answer, or refuses: then the error's text is the reason.
+/// The runner does not answer, or refuses. After a refusal, the error's text is the runner's reason.
 pub async fn ask(runner: &Path, request: LinkRequest) -> io::Result<(LinkAnswer, Option<OwnedFd>)> {
     begin(runner, request).await.map(|(answer, socket, _)| (answer, socket))
 }
 
-/// Like `ask`. Also returns the connection to the runner: some requests last until the caller closes it.
+/// Like `ask`. Also returns the connection to the runner, because some requests stay in effect until the caller closes that connection.
 ///
 /// # Errors
 /// As [`ask`].

@@ -1,4 +1,4 @@
-//! What all connections of the process `discod links` share. The process has one thread for them.
+//! The state that all connections of the process `discod links` share. A single thread serves all connections.
 
 use super::{buffers::Buffers, carrier::Carrier, facts::Facts, keys::Keys, messages::Setting};
 use crate::model::{ids::NodeId, limits::LINK_CONNECTIONS_MAX, link::PublishedPort};
@@ -12,16 +12,18 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Unused carriers stay open for the next connection: how many to each node, and for how long.
+/// An idle carrier (a TLS connection to another node) stays open for reuse. These constants limit the number of idle carriers per node, and
+/// their idle time.
 const KEPT_PER_NODE_MAX: usize = 8;
 pub const KEPT_FOR: Duration = Duration::from_secs(60);
-/// How long to wait until a node that cannot be called offers a carrier, and how often to look.
+/// A node that accepts no incoming connections opens carriers to this node instead, which is called offering. `OFFERED` is how long to wait
+/// for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(10);
 /// After a failure, a node's tasks are tried last for this long.
 const AVOIDED: Duration = Duration::from_secs(5);
 
-/// An unused carrier, and since when it is unused.
+/// An idle carrier, and the time at which it became idle.
 type Kept = (Rc<Carrier>, Instant);
 
 pub struct Shared {
@@ -33,17 +35,17 @@ pub struct Shared {
     pub keys: Keys,
     pub executor: LocalExecutor<'static>,
     pub facts: RefCell<Facts>,
-    /// The public ports that are open, and what accepts their connections.
+    /// The public ports that are open, each with the async task that accepts its connections.
     pub published: RefCell<BTreeMap<PublishedPort, Task<()>>>,
     /// The number of connections that are open or being opened.
     pub connections: Cell<usize>,
-    /// How many of them are not links of this node's tasks. See `Counted::new`.
+    /// How many of these connections belong to visitors or are relayed between two other nodes. See `Counted::new`.
     foreign: Cell<usize>,
     /// Which task of a service the next connection tries first. See `entry::in_order`.
     pub turn: Cell<usize>,
     kept: RefCell<BTreeMap<NodeId, Vec<Kept>>>,
     avoided: RefCell<BTreeMap<NodeId, Instant>>,
-    /// When the nodes that cannot be called have last offered a carrier.
+    /// The time of the latest offer from each node that offers carriers.
     offered: RefCell<BTreeMap<NodeId, Instant>>,
 }
 
@@ -74,8 +76,9 @@ impl Shared {
         let _ = self.changed.try_send(());
     }
 
-    /// Follows a new table. Closes public ports that are not in it at once, without waiting for the listeners. The runner may need these
-    /// ports for a task that is starting, and it does not answer this process's requests meanwhile.
+    /// Installs a new table. Public ports that the table no longer has are closed right here, and not later by the loop that updates the
+    /// listeners. The reason is that the runner may be waiting for such a port in order to start a task. While the runner waits, it does
+    /// not answer requests, so the loop could be blocked.
     pub fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
         *self.setting.borrow_mut() = Rc::new(setting);
@@ -94,7 +97,7 @@ impl Shared {
         (since.elapsed() < KEPT_FOR).then_some(carrier)
     }
 
-    /// An unused carrier to the node. If the node offers them, waits for the next one.
+    /// Takes an idle carrier to the node. If there is none but the node offers carriers, waits for its next offer.
     pub async fn existing(&self, node: NodeId) -> Option<Rc<Carrier>> {
         let begun = Instant::now();
         loop {
@@ -111,13 +114,13 @@ impl Shared {
         let of_node = kept.entry(node).or_default();
         of_node.retain(|(_, since)| since.elapsed() < KEPT_FOR);
         if of_node.len() == KEPT_PER_NODE_MAX {
-            // The oldest one.
+            // Close the oldest carrier.
             of_node.remove(0);
         }
         of_node.push((carrier, Instant::now()));
     }
 
-    /// Keeps a carrier that a node has made because it cannot be called.
+    /// Stores a carrier that another node has offered.
     pub fn take_offer(&self, carrier: Carrier) {
         let mut offered = self.offered.borrow_mut();
         offered.retain(|_, since| since.elapsed() < KEPT_FOR);
@@ -138,7 +141,8 @@ impl Shared {
         });
     }
 
-    /// Closes the unused carriers to a node that does not answer. Each of them would delay a connection until its time limit.
+    /// Closes the unused carriers to a node that does not answer. Otherwise a new connection would try each of these carriers, and wait for
+    /// a timeout every time.
     pub fn close_kept(&self, node: NodeId) {
         self.kept.borrow_mut().remove(&node);
     }
@@ -161,8 +165,9 @@ pub struct Counted {
 }
 
 impl Counted {
-    /// `None`: there is no room for the connection. `is_foreign`: it belongs to a visitor, or joins two other nodes. Such connections get
-    /// at most half of the room, so that they cannot block the links of services.
+    /// Returns `None` if the connection limit is reached. `is_foreign` means that the connection belongs to a visitor, or is relayed
+    /// between two other nodes. Foreign connections may use at most half of the limit, so that they cannot block the connections between
+    /// services.
     pub fn new(shared: &Rc<Shared>, is_foreign: bool) -> Option<Counted> {
         let (all, foreign) = (shared.connections.get() + 1, shared.foreign.get() + usize::from(is_foreign));
         (all <= LINK_CONNECTIONS_MAX && foreign <= LINK_CONNECTIONS_MAX / 2).then(|| {

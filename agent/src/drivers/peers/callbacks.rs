@@ -1,8 +1,9 @@
-//! Requests to a node that cannot be called: for logs, `disco exec`, upgrades and the data of volumes.
+//! Lets managers send requests to a node that cannot be called, which means that the node accepts no incoming connections (for example,
+//! because it is behind a NAT router). These requests are for logs, `disco exec`, upgrades and the data of volumes.
 //!
-//! Such a node keeps a stream open to each manager. A manager that needs a connection asks for it there, and the node calls back
-//! (`proto::Callbacks`). Raft messages and the test of a node's port never use a callback, so the node stays `unreachable` and gets no
-//! vote.
+//! Such a node keeps a stream open to each manager. When a manager needs a connection, it sends a request on that stream, and the node
+//! opens a new connection to the manager (a callback, see `proto::Callbacks`). Raft messages and the reachability test never use callbacks.
+//! So the node keeps the state `unreachable` and is never made a manager.
 
 use super::Peers;
 use crate::{
@@ -21,10 +22,11 @@ use tonic::Status;
 
 /// How many requests for a callback may wait for one node.
 const WAITING_MAX: usize = 8;
-/// The streams are idle most of the time. These pings notice a lost manager, and keep the connection in the router's table.
+/// The streams are idle most of the time. Pings at this interval detect a lost manager, and keep the router's NAT entry for the connection
+/// alive.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the streams stay open after a leader has last asked for them. A new leader needs some seconds to notice that it cannot call
-/// this node.
+/// How long the streams stay open after a leader has last asked for them. This bridges a change of leader, because a new leader needs some
+/// seconds to notice that it cannot call this node.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
 #[derive(Default)]
@@ -39,13 +41,13 @@ pub(super) struct CallbackStreams {
 }
 
 impl Peers {
-    /// The callbacks that this node shares with the server on its port.
+    /// Returns the registry of callbacks, which this module shares with the node's gRPC server.
     pub fn callbacks(&self) -> Callbacks {
         self.0.callbacks.port.clone()
     }
 
-    /// Returns the stream of callback requests for `node`. This manager reaches the node by callback until the receiver is dropped. This
-    /// ends the node's earlier stream.
+    /// Returns the stream of callback requests for `node`. This manager reaches the node by callback until the receiver is dropped. If the
+    /// node already has a stream, that stream is closed.
     pub fn callback_requests(&self, node: NodeId) -> Receiver<CallbackId> {
         let (sender, requests) = async_channel::bounded(WAITING_MAX);
         let mut nodes = locked(&self.0.callbacks.nodes);
@@ -56,7 +58,8 @@ impl Peers {
         requests
     }
 
-    /// A new channel to a node that calls back. `None`: connect to the node's address.
+    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no callback stream. The caller must then
+    /// connect to the node's address.
     pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
         let requests = locked(&self.0.callbacks.nodes).get(&node).filter(|requests| !requests.is_closed())?.clone();
         let tls = (self.0.tls)(Expected::Node(node));
@@ -66,7 +69,7 @@ impl Peers {
     /// Opens or closes the streams to the managers, as the leader's answer to a report says. This runs after each report, so a broken
     /// stream is soon reopened.
     ///
-    /// `reports`: the channel to the leader. The stream to the leader shares this channel, because the leader has room for only one
+    /// `reports`: the channel to the leader. The stream to the leader shares this channel, because the leader budgets for only one
     /// connection per node.
     pub(super) fn offer_callbacks(&self, own: NodeId, leader: NodeId, reports: &Channel, reply: &v1::ReportReply) {
         let mut asked = locked(&self.0.callbacks.asked);

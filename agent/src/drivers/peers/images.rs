@@ -1,6 +1,6 @@
-//! Gets images from other nodes, and lets other managers copy them.
+//! Gets images from other nodes, and tells other managers to copy images.
 //!
-//! Each image has a connection of its own. On the connection that Raft messages use, a large file would delay them.
+//! Each image has a connection of its own. If images shared the connection with Raft messages, a large file would delay those messages.
 
 use super::{Peers, keeping};
 use crate::{
@@ -26,7 +26,7 @@ pub struct ImageSource {
 pub struct ImageDocuments {
     /// The digests and sizes of its index, manifest and configuration. Empty: the node cannot get the image.
     pub documents: Vec<(Digest, u64)>,
-    /// A person has pushed the image, so no registry has it.
+    /// A user has pushed the image, so no registry has it.
     pub is_pushed: bool,
 }
 
@@ -36,8 +36,8 @@ impl Peers {
         ImageSource { node, image, only_here, channel: self.channel(address, Expected::Node(node)) }
     }
 
-    /// Makes a manager copy an image from the node `from`, which has this id and address. The stream ends when the manager has the whole
-    /// image.
+    /// Makes a manager copy an image from another node. `from` is that node's id and address. The stream ends when the manager has the
+    /// whole image.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -62,7 +62,7 @@ impl ImageSource {
         Ok(ImageDocuments { documents: reply.documents.into_iter().filter_map(piece).collect(), is_pushed: reply.pushed })
     }
 
-    /// A file of the image from `offset` on. It may end early.
+    /// Downloads a file of the image, starting at `offset`. The stream may end before the end of the file.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.

@@ -1,4 +1,5 @@
-//! Asks a seed node to let this node join: builds the request and interprets the answer.
+//! Asks a seed node (a node whose address this node was given) to let this node join the cluster: builds the request and interprets the
+//! answer.
 
 use crate::{
     drivers::{
@@ -12,7 +13,7 @@ use rustls::ClientConfig;
 use std::{collections::BTreeMap, sync::Arc};
 use tonic::{Code, Status};
 
-/// The data about the joining node that its request contains.
+/// The information that a joining node sends about itself.
 pub struct JoinRequest {
     /// PKCS#10 DER; its key becomes the node's identity.
     pub csr: Vec<u8>,
@@ -23,7 +24,7 @@ pub struct JoinRequest {
     /// Bytes.
     pub memory: u64,
     pub labels: BTreeMap<String, String>,
-    /// The provider's name of the machine, if it was launched.
+    /// The provider's name for the machine, if a provider launched the machine.
     pub instance: Option<String>,
 }
 
@@ -111,8 +112,8 @@ fn refused(status: &Status) -> Answer {
     }
 }
 
-/// Whether the same request will never be accepted: the token is invalid, or the cluster does not want this node or its
-/// build. Not final: a server with another CA (we sent it no request), and a full cluster (it may have room later).
+/// Whether the same request will never be accepted: the token is invalid, or the cluster does not want this node or its build. Two other
+/// failures are not final. A server with another CA never received the request, and a full cluster may have room later.
 fn is_final(status: &Status) -> bool {
     matches!(code_of(status), "token_unknown" | "token_expired" | "token_used" | "denied" | "invalid" | "removed" | "taken" | "too_old")
         || matches!(status.code(), Code::InvalidArgument | Code::Unimplemented)

@@ -49,8 +49,8 @@ impl Link {
         Link { address: address.to_owned(), channel, used: Instant::now(), queue, queued_bytes, _carrier: spawner.0.spawn(carrier.run()) }
     }
 
-    /// Queues messages in batches, each small enough for one gRPC message. `false`: the queue was full and at least one message was
-    /// dropped.
+    /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the queue was full and at least one message
+    /// was dropped.
     pub fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) -> bool {
         let mut all_taken = true;
         let empty = || RaftBatch {
@@ -78,7 +78,7 @@ impl Link {
         if self.queued_bytes.load(Ordering::Relaxed) + size > QUEUE_BYTES {
             return false;
         }
-        // Count the bytes before queueing: the carrier may remove the batch at once.
+        // Add the bytes before queueing the batch, because `Carrier` may take the batch and subtract its bytes immediately.
         self.queued_bytes.fetch_add(size, Ordering::Relaxed);
         let taken = self.queue.try_send(batch).is_ok();
         if !taken {

@@ -1,8 +1,8 @@
-//! Links to other nodes: all requests and messages from this node to other nodes pass through here.
+//! The gRPC connections (links) to other nodes: all requests and messages from this node to other nodes pass through here.
 //!
-//! Each node has one channel. It opens with the first message and closes after `IDLE_MAX` without traffic. Raft messages
-//! have their own stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost
-//! messages. Calls that take time run as tasks, and each task reports exactly one input at its end.
+//! Each node has one channel. It opens with the first message and closes after `IDLE_MAX` without traffic. Raft messages have their own
+//! stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost messages. Slow calls run as async
+//! tasks. When such a call finishes, it reports its result as exactly one `Input` to the replica (this node's cluster logic).
 
 mod callbacks;
 mod images;
@@ -42,7 +42,7 @@ use tonic::Status;
 /// A link without traffic for this long is closed.
 const IDLE_MAX: Duration = Duration::from_secs(30);
 
-/// Time limit for the `program` call: before the node accepts a new program, it runs it once as a check.
+/// Time limit for the `program` call. It is long because the node test-runs a new program before accepting it.
 const PROGRAM_CHECKED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Creates the TLS settings that accept only the expected peer.
@@ -88,7 +88,8 @@ impl Peers {
         }))
     }
 
-    /// Logs once that this node and all nodes it asks reject each other's certificates: it cannot rejoin without help.
+    /// Logs a warning, once, if this node and all the nodes that it asked reject each other's certificates. In that situation, this node
+    /// cannot rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, why: &str) {
         let was = self.0.rejected.swap(rejected, Ordering::Relaxed);
         if rejected && !was {
@@ -99,8 +100,8 @@ impl Peers {
         }
     }
 
-    /// Queues Raft messages for a member, with the times of this node's clocks. If the queue is full, the rest is dropped
-    /// and the node is reported unreachable.
+    /// Queues Raft messages for a member, together with the current readings of this node's clocks. If the queue is full, the rest is
+    /// dropped and the node is reported unreachable.
     pub fn send(&self, node: NodeId, address: &str, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) {
         let all_taken = self.with_link(node, address, |link| link.push(to, messages, clocks));
         if !all_taken {
@@ -159,7 +160,7 @@ impl Peers {
         let runs_a_script = matches!(request.request, Some(v1::forward_request::Request::Plan(_) | v1::forward_request::Request::Eval(_)));
         let mut request = tonic::Request::new(request);
         if runs_a_script {
-            // The leader limits the script's run time, and the link's default timeout is shorter than that limit.
+            // Extend the timeout, because the leader lets a script run longer than the link's default timeout.
             request.set_timeout(Duration::from_millis(SCRIPT_HOOK_MS_MAX));
         }
         Ok(self.client(leader, address).forward(request).await?.into_inner())
@@ -195,7 +196,7 @@ impl Peers {
         self.request_client(node, address).keep_program(stream::once(first).chain(rest)).await.map(drop)
     }
 
-    /// Spawns tasks that belong to a link.
+    /// Returns the spawner on which the links run their async tasks.
     pub fn spawner(&self) -> &Spawner {
         &self.0.spawner
     }
@@ -208,7 +209,7 @@ impl Peers {
         Ok(self.request_client(node, address).task_logs(wanted).await?.into_inner())
     }
 
-    /// What another node and its tasks use.
+    /// Asks another node for its resource usage and that of its tasks.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -231,7 +232,7 @@ impl Peers {
         output.message().await
     }
 
-    /// Like `volume`, for work with many answers.
+    /// Like `volume`, but returns a stream of answers instead of a single answer.
     ///
     /// # Errors
     /// The node's refusal, or `UNAVAILABLE` if it cannot be reached.
@@ -290,7 +291,7 @@ impl Peers {
         channel.peer_client()
     }
 
-    /// Like `client`, but this also reaches a node that cannot be called.
+    /// Like `client`, but this also reaches a node that accepts no incoming connections (see `callbacks`).
     fn request_client(&self, node: NodeId, address: &str) -> PeerClient<Channel> {
         self.channel_by_callback(node, address).map_or_else(|| self.client(node, address), |channel| channel.peer_client())
     }

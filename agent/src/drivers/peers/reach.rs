@@ -1,7 +1,8 @@
-//! Tests whether a node can be called at its address.
+//! Tests whether a node accepts connections at its address.
 //!
-//! Each test makes a new connection: an open one would prove nothing about the port. Then it sends a small request and a large one. With a
-//! wrong MTU on the way, small packets arrive, but large ones never do.
+//! Each test makes a new connection, because an existing connection would not prove that the port is still reachable. The test sends a
+//! small request and then a large request. The large request detects a wrong MTU on the path, which lets small packets through but drops
+//! large ones.
 
 use super::Peers;
 use crate::{
@@ -15,7 +16,7 @@ use proto::{Channel, WE_REJECTED_PEER_CERTIFICATE, v1::EchoData};
 use std::time::Duration;
 use tonic::{Code, Status};
 
-/// Several full packets, also in networks with packets of 9000 bytes.
+/// Large enough to fill several packets, even in a network with jumbo frames of 9000 bytes.
 const LARGE_BYTES: usize = 32 * 1024;
 const WITHIN: Duration = Duration::from_secs(4);
 
@@ -44,7 +45,7 @@ async fn echo(channel: &Channel, bytes: usize) -> Result<(), Status> {
 }
 
 /// A refusal is not an obstacle, because it shows that the request has arrived. For example, an older release refuses this request because
-/// it does not know it.
+/// it does not have the `echo` method.
 fn obstacle_of(status: &Status, if_silent: Obstacle) -> Option<Obstacle> {
     let is_answer = !code_of(status).is_empty() || !matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded);
     match is_answer {

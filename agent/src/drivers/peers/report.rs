@@ -19,7 +19,8 @@ use proto::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// How many addresses one report tries. The seeds must get their turn, even if each manager has several former addresses.
+/// How many addresses one report tries. The limit is high so that the seed addresses (those given to this node for joining) are also tried,
+/// even if each manager has several former addresses.
 const TRIES_MAX: usize = 32;
 
 /// Records that the leader answers at one of this node's seed addresses, but not at the address that it advertises.
@@ -32,9 +33,10 @@ pub(super) struct Detour {
 /// After this time, the leader's own address is tried again.
 const DETOUR_FOR: Duration = Duration::from_secs(10);
 
-/// Asks the nodes in order until a manager answers. A node that only knows the leader redirects us there; we keep that
-/// answer in case no manager answers. If we asked an address without knowing its node, we use only the managers that the
-/// answer names, and ask them by node id. `others` are asked last, and must prove that they are managers.
+/// Sends the report to the nodes in `try_in_order`, one after the other, until a manager answers. A node may answer with just the leader's
+/// address. We then try the leader next, and return that answer if no manager answers. If we do not know which node is at an address, we
+/// cannot verify the answer. We then take only the managers' ids and addresses from it, and ask these managers with their identity
+/// verified. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
 pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
@@ -85,16 +87,18 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
             Err(status) if code_of(&status) == "removed" && way.node.is_some() => return Input::Removed,
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::Doubled(way.node));
-                // If the leader has refused, this node may only have a new address. A second visit with `doubled` would be refused, too.
+                // `DOUBLED` means that another process seems to report with this node's identity. If another node (the leader) says so, the
+                // cause may just be that this node has a new address. Stop here, because a second report with `doubled` set would be
+                // refused too.
                 if !report.doubled && way.node.is_some_and(|node| node != report.node) {
                     return best;
                 }
-                // Go on, so that the leader hears of this process and can name it in the status.
+                // Continue with `doubled` set, so that the leader learns about this duplicate process and can show it in the status.
                 report.doubled = true;
             }
             Err(status) => {
                 log::debug!("report to {}: {}", way.address, status.message());
-                // Report the peer as unreachable. A node that only receives Raft messages would otherwise not notice this.
+                // Report the peer as unreachable. A node that receives Raft messages but sends none has no other way to notice the failure.
                 if let (Some(node), Code::Unavailable | Code::DeadlineExceeded) = (way.node, status.code()) {
                     peers.0.replica.report(Input::Unreachable { node });
                     if code_of(&status).is_empty() {
@@ -109,7 +113,8 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
         }
         asked.push(way);
     }
-    // Unreachable nodes may come back, but rejected certificates stay rejected: warn only if every node asked rejected them.
+    // Unreachable nodes may come back, but rejected certificates stay rejected. So warn only if the certificate check failed with every
+    // node that we asked.
     if let Some(why) = strangers.last().filter(|_| strangers.len() == asked.len()) {
         peers.note_rejected(true, why);
     }
@@ -143,7 +148,8 @@ async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Sta
     let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
     if let Some(node) = visit.way.node {
         let mut log: LogFacts = from_proto::records("log", &reply.log)?;
-        // An older build says nothing about its log. Only a leader names both the leader and the managers.
+        // An older release does not set `log.leads`, so derive the value from the reply. Only a leader names both the leader and the
+        // managers.
         let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.leads |= leads;
         if leads {

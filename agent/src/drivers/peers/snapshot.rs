@@ -7,7 +7,7 @@ use std::{sync::Arc, time::Duration};
 use tonic::Status;
 
 const CHUNK_BYTES: usize = 32 * 1024;
-/// If the peer has not received the whole snapshot by then, the transfer starts again from the beginning.
+/// If the peer has not received the whole snapshot within this time, the transfer fails and is later repeated from the beginning.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// # Errors
@@ -22,7 +22,8 @@ pub(super) async fn send(mut peer: PeerClient<Channel>, to: MemberId, message: V
     sent.or(timeout).await
 }
 
-/// First the head (message and length), then the data. Each chunk is copied only when the connection can send it.
+/// Splits a snapshot into chunks. The first chunk has the Raft message and the total length, and the other chunks have the data. Each chunk
+/// is copied only when the connection can send it.
 fn chunks(to: MemberId, message: Vec<u8>, data: Arc<Vec<u8>>) -> impl futures_lite::Stream<Item = SnapshotChunk> + Send + 'static {
     let head = SnapshotChunk { message, total: data.len() as u64, to_member: to.0, data: Vec::new() };
     let starts = (0..data.len()).step_by(CHUNK_BYTES);

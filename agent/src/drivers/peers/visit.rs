@@ -1,4 +1,5 @@
-//! Which server a report may reach: the choice depends on how this node learned the address.
+//! Decides which certificate a server must present before this node sends it a report. The requirement depends on how this node learned the
+//! server's address.
 
 use crate::{drivers::pki::Expected, model::query::ManagerAddress};
 

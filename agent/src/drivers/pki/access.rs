@@ -1,9 +1,9 @@
-//! Turns a caller into a `Principal`.
+//! Authenticates the caller of a request, and returns its identity as a `Principal`.
 //!
-//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA
-//! signed the certificate. This file then checks the caller against local copies of the replicated lists of nodes and
-//! administrators. So a node or administrator removed from the lists is refused even on an open connection. The same holds
-//! for an administrator whose CA is no longer trusted.
+//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA signed the
+//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So a node or
+//! administrator removed from the lists is refused even on an open connection. An administrator whose CA is no longer trusted is also
+//! refused on an open connection.
 
 use super::{
     admin_id,
@@ -70,7 +70,8 @@ pub enum Refusal {
 }
 
 impl CallerVerifier {
-    /// Until `update`, the node list is empty: only administrators, joining nodes, and root and `own_uid` on `control.sock` are accepted.
+    /// The node list is empty until the first call of `update`. Until then, only administrators, joining nodes, and root and `own_uid` on
+    /// `control.sock` are accepted.
     pub fn new(cluster: ClusterId, trust: Arc<Trust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid }
     }
@@ -117,7 +118,8 @@ impl CallerVerifier {
         }
     }
 
-    /// The list contains the keys of all administrators, whatever their certificates allow.
+    /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
+    /// deploying a project.
     fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<Admitted, Refusal> {
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
         let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));

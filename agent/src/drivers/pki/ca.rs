@@ -1,9 +1,10 @@
-//! The cluster's certificate authority (CA). The first node or `disco init --image` creates it; voters and learners
-//! hold its key in their keyrings.
+//! The cluster's certificate authority (CA). The first node or `disco init --image` creates it. Every Raft member, voting or not, holds the
+//! CA's private key in its keyring (the file with the cluster's secret keys).
 //!
-//! A node's certificate depends only on the CA, the node, its key and the time stamp of the log entry that admitted the
-//! node: ed25519 signatures have no randomness (RFC 8032, 5.1.6), and serial number and times are derived. So a node whose
-//! reply was lost gets the same bytes again from any other manager.
+//! A node's certificate is deterministic. It depends only on the CA, the node, the node's key and the time stamp of the log entry that
+//! admitted the node. This works because ed25519 signatures have no randomness (RFC 8032, 5.1.6), and because the serial number and the
+//! validity period are computed from these inputs. So if the reply to a join request is lost, any other manager can issue exactly the same
+//! certificate again.
 
 use super::{PkiError, ca_digest, identity::Subject};
 use crate::model::{
@@ -81,8 +82,8 @@ impl Authority {
         self.sign(Subject::Node(node), &[proto::SERVER_NAME], public_key, &serial, stamp_ms, CERTIFICATE_TTL_MS)
     }
 
-    /// The certificate (DER) that a manager's server shows. Its second name proves that the owner holds this CA's key, so a
-    /// manager may sign it only for itself.
+    /// Signs the certificate (DER) that a manager's server presents. The certificate has the additional DNS name `proto::MANAGER_NAME`,
+    /// which clients take as proof that the owner holds this CA's key. So a manager must sign such a certificate only for itself.
     ///
     /// # Errors
     /// The key is not 32 bytes long.
@@ -163,15 +164,15 @@ fn common_name(name: String) -> DistinguishedName {
     names
 }
 
-/// The first 16 bytes of a digest, with the first bit cleared and the second set. So the number is positive and always has
-/// the same length (RFC 5280, 4.1.2.2).
+/// Derives a serial number from `seed`. It is the first 16 bytes of the seed's digest, with the first bit cleared and the second set. So
+/// the number is positive and always has the same length (RFC 5280, 4.1.2.2).
 fn serial_number(seed: &[u8]) -> SerialNumber {
     let mut bytes = ca_digest(seed)[..16].to_vec();
     bytes[0] = bytes[0] & 0x3f | 0x40;
     SerialNumber::from(bytes)
 }
 
-/// The time since 1970-01-01. Certificates store whole seconds. Years after 9000 are cut to 9000.
+/// The time since 1970-01-01. Certificates store whole seconds. Times after the year 9000 are clamped to that year.
 fn seconds(ms: u64) -> Duration {
     const YEAR_9000_SECS: u64 = 221_845_392_000;
     Duration::from_secs((ms / 1000).min(YEAR_9000_SECS))

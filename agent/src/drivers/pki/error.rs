@@ -2,7 +2,7 @@
 
 use crate::model::ids::{ClusterId, NodeId};
 
-/// Part of the error when a server had to be a manager, but is not.
+/// Part of the error message when the caller requires a manager, but the server is not a manager.
 pub const NOT_A_MANAGER: &str = "does not prove that it is a manager";
 /// Part of the error when the caller does not know the manager.
 pub const UNKNOWN_MANAGER: &str = "is not one of the managers that this folder knows";
@@ -74,7 +74,7 @@ pub enum PkiError {
     /// The node's key differs from its key in the node list, or from its key in an earlier handshake.
     #[error("node {0} shows another key than before")]
     OtherKey(NodeId),
-    /// The server had to be a manager, but it is a worker, a removed node, or a manager of an earlier release.
+    /// The caller requires a manager, but the server is a worker, a removed node, or a manager of an earlier release.
     #[error("node {0} {words}", words = NOT_A_MANAGER)]
     NotAManager(NodeId),
     /// The user's `.disco` folder does not list this manager.

@@ -1,15 +1,16 @@
-//! Which server may answer each connection. The caller states this before it connects, and sends no request to any other server.
+//! Defines which server a caller accepts on an outgoing TLS connection. The caller states its expectation before it connects. If another
+//! server answers, the handshake fails, so that server never receives a request.
 //!
-//! A certificate of the cluster is not enough: every worker has one. Two things distinguish the nodes:
+//! It is not enough that the server has a certificate of the cluster, because every worker has one. Two things distinguish the nodes:
 //! - The node's key, which is in the replicated node list.
-//! - The CA's key, which only managers hold. With it, a manager signs a certificate for its own server that has the second
-//!   DNS name `manager.disco`. It signs such certificates only for itself, so a worker cannot get one.
+//! - The CA's key, which only managers hold. With this key, a manager signs a certificate for its own server that has the additional DNS
+//!   name `manager.disco`. A manager signs such certificates only for itself, so a worker cannot get one.
 //!
 //! Every place that opens a TLS connection:
 //!
 //! | caller | code | accepts |
 //! |---|---|---|
-//! | a person's `disco` | `ctl/src/cluster/client` | a manager that `.disco/managers` names; any manager while the file is missing |
+//! | the user's `disco` | `ctl/src/cluster/client` | a manager that `.disco/managers` names; any manager while the file is missing |
 //! | a node with Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
 //! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
@@ -17,8 +18,8 @@
 //! | a launched machine that downloads the program, with curl | `provider/aws/user_data.sh` | a manager, by the CA in its user data |
 //! | `discod links`, which calls the same process on another node | `drivers/links/carrier.rs` | that node, by id |
 //! | a node that reads a list of seeds, or asks the cloud | `daemon/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
-//! | a node that posts a notice | `drivers/notify.rs` | the same |
-//! | a node that asks a registry, or a CA for public names | `drivers/images`, `drivers/acme` | the same, or one with a configured CA |
+//! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
+//! | a node that asks a registry, or a CA for public names | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
 
 use super::{Identity, PkiError, Subject};
 use crate::model::{ids::NodeId, io::Access};

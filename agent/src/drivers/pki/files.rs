@@ -1,8 +1,8 @@
 //! A node's keys and certificates on disk.
 //!
-//! `node.key` is written first and never changes: a node that joins again with the same key gets the same certificate. Each
-//! file is replaced atomically, so after a crash it has either the old or the new content. If a file is damaged or missing,
-//! the error names it; the code never replaces a lost file with a new one.
+//! `node.key` is written first and never changes, so that a node that joins again with the same key gets the same certificate. Each file is
+//! replaced atomically, so after a crash it has either the old or the new content. If a file is damaged or missing, the error names the
+//! file. The code never silently generates a replacement for a lost file.
 
 use super::{PkiError, new_key, pem};
 use crate::{
@@ -22,7 +22,7 @@ use std::{
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const CA: &str = "ca.crt";
-/// The first words of `ca.crt`. After them comes the number of the last CA change that the file includes.
+/// The prefix of the first line of `ca.crt`. The rest of the line is the version number of the list of CAs in the file.
 const VERSION: &str = "# version ";
 const KEYRING: &str = "keyring";
 const CA_KEY: &str = "ca.key";
@@ -94,7 +94,7 @@ impl KeyFiles {
     /// The node's certificate and the CA's (both DER).
     ///
     /// # Errors
-    /// One is missing or damaged, or a file cannot be read.
+    /// A file is missing, damaged or unreadable.
     pub fn certificates(&self) -> Result<(Vec<u8>, Vec<u8>), FilesError> {
         Ok((self.certificate_in(CERTIFICATE)?, self.certificate_in(CA)?))
     }
@@ -102,7 +102,7 @@ impl KeyFiles {
     /// All certificates of the node (DER), the newest last, and the CAs that it trusts.
     ///
     /// # Errors
-    /// One is missing or damaged, or a file cannot be read.
+    /// A file is missing, damaged or unreadable.
     pub fn all_certificates(&self) -> Result<(Vec<Vec<u8>>, Authorities), FilesError> {
         let (_, _) = self.certificates()?;
         let text = self.required(CA)?;
@@ -197,7 +197,7 @@ impl KeyFiles {
         process::replace(&path, bytes, mode).and_then(|()| self.sync()).map_err(failed("write", path))
     }
 
-    /// A new file name survives a power cut only after its folder is synced (fsync(2)).
+    /// Syncs the folder. A new file name survives a power cut only after its folder is synced (fsync(2)).
     fn sync(&self) -> io::Result<()> {
         fs::File::open(&self.folder)?.sync_all()
     }
@@ -220,7 +220,7 @@ impl ImageFiles {
     /// The CA's key (PKCS#8 DER) and certificate (DER), and the token as text.
     ///
     /// # Errors
-    /// One is missing or damaged, or a file cannot be read.
+    /// A file is missing, damaged or unreadable.
     pub fn read(&self) -> Result<(Vec<u8>, Vec<u8>, String), FilesError> {
         let key = pem::key_from_pem(&self.files.required(CA_KEY)?, "CA key").map_err(|error| self.files.damaged(CA_KEY, error))?;
         let certificate = self.files.certificate_in(CA)?;

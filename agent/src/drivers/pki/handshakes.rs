@@ -98,7 +98,7 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
     let long_ago = now - 2 * CERTIFICATE_TTL_MS;
     let with = |caller: Arc<Trust>| caller.client_tls(Expected::Node(NodeId(1)));
     let sees_ours = |stranger: &Arc<Trust>| {
-        // A client with a foreign certificate that trusts our CA: only the server can refuse it.
+        // This client trusts our CA but presents a foreign certificate, so only the server's check can fail.
         let shown = Arc::clone(&with(Arc::clone(stranger)).client_auth_cert_resolver);
         let mut tls = (*with(Arc::clone(&server))).clone();
         tls.client_auth_cert_resolver = shown;
@@ -189,7 +189,7 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     lists(vec![], vec![NodeId(1)]);
     assert!(!reached(Expected::Manager(None)), "the node was removed from the list");
 
-    // A manager of an earlier release: the client accepts only the key of the first one that answered.
+    // With a manager of an earlier release, the client pins the key of the first server that answers.
     let first = Expected::Unproven(Managers::new(vec![NodeId(2)]), Arc::default());
     assert!(handshake(caller.client_tls(first.clone()), worker.server_tls()).is_ok());
     assert!(
@@ -278,11 +278,12 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
         assert_eq!(trust.certificate_status().newest_trusted_ca, trust.certificate_status().newest_signing_ca);
         assert_eq!(trust.learn(&list_of(&[&old], false, 0)), Ok(false), "an older list is ignored");
     }
-    // A node that does not know the new CA yet can call nodes that do, and those can call each other.
+    // A node that does not know the new CA yet can call the nodes that know it, and these nodes can call each other.
     assert!(gets_through(&behind, &manager) && gets_through(&peer, &manager) && gets_through(&manager, &peer));
     assert!(!gets_through(&peer, &behind), "`behind` does not know the new CA");
 
-    // Nodes that show the new CA and nodes that still show the old one reach each other, if they know both.
+    // Some nodes present a certificate of the new CA, and others still present one of the old CA. They reach each other if they trust both
+    // CAs.
     manager.learn(&list_of(&[&old, &new], true, 3)).expect("the node has a certificate of the new authority");
     assert_eq!(
         (manager.ca(), manager.certificate_status().server_ca),

@@ -79,7 +79,7 @@ impl Identity {
         })
     }
 
-    /// Whether to renew it: two thirds of its life are over.
+    /// Whether the certificate should be renewed, which is the case after two thirds of its validity period.
     pub fn is_due(&self, now_ms: u64) -> bool {
         let life = self.not_after_ms.saturating_sub(self.not_before_ms);
         now_ms > self.not_before_ms.saturating_add(life / 3 * 2)

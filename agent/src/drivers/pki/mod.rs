@@ -5,9 +5,9 @@
 //! ignore the validity period. So a node with an expired certificate still works, and a removed node is refused although its certificate is
 //! still valid.
 //!
-//! `trust` holds the certificates that TLS shows and accepts, and can change them while the sockets stay open. `expected`
-//! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other files are the
-//! parts: the CA, certificate requests, reading and checking certificates, files, tokens.
+//! The module `trust` holds the certificates that TLS presents and accepts, and can change them while the sockets stay open. `expected`
+//! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other modules are building blocks: the
+//! CA, certificate requests, reading and checking certificates, files, tokens.
 
 mod access;
 mod ca;

@@ -4,8 +4,8 @@
 //! itself is never sent: its SHA-256 is the seed of an ed25519 key pair, and the node signs its request with that key for
 //! one connection only. So a fake server learns nothing that it could use elsewhere.
 //!
-//! A machine without the disco program downloads it with a [`FetchPass`]. The pass is also a signature. Any shell can send
-//! it, and it allows only the download of programs.
+//! A machine without the disco program downloads it with a [`FetchPass`]. The pass is another signature made with the token's key. It is
+//! plain text, so a shell script can send it in an HTTP header. It allows only the download of programs.
 
 use super::sha256;
 use crate::model::{
@@ -27,7 +27,8 @@ pub struct JoinToken {
     secret: String,
 }
 
-/// The text does not have the form `DISCO1-<64 hex digits>-<secret>`. The error does not contain the text: it may be a mistyped secret.
+/// The text does not have the form `DISCO1-<64 hex digits>-<secret>`. The error does not contain the text, because the text may be a
+/// mistyped secret.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("not a join token (DISCO1-<64 hex digits>-<secret>)")]
 pub struct BadToken;
@@ -79,7 +80,7 @@ impl JoinToken {
         FetchPass(self.sign(Purpose::Fetch))
     }
 
-    /// Like [`sent_token`].
+    /// Returns the token in the form that marks its secret as sent in the request. See [`sent_token`].
     pub fn sent(&self) -> ShownToken {
         ShownToken { sent: true, ..ShownToken::new(&self.secret, self.key()) }
     }

@@ -1,7 +1,8 @@
-//! The certificates that this process shows in TLS, and the CAs that it accepts. Both can change while the sockets stay open.
+//! The certificates that this process presents ("shows") in TLS, and the CAs that it accepts. Both can change while the sockets stay open.
 //!
-//! A node keeps listening while its certificate is renewed, and while it gains or loses the CA's keys, which it holds as a voter. So the
-//! TLS settings made here look up the current values at each handshake.
+//! A node keeps listening while its certificate is renewed. It also keeps listening while it becomes a manager and receives the CA's keys,
+//! or stops being a manager and deletes them. So the TLS settings made here look up the current values at each handshake. While the cluster
+//! replaces its CA, a node trusts both CAs and may have a certificate from each.
 
 use super::{
     Authority, PkiError, Subject, ca_cluster, ca_digest,
@@ -83,8 +84,8 @@ impl Trust {
     }
 
     /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
-    /// as a valid one remains. Such a certificate is left if the process ended after it deleted a CA, but before it deleted the certificate
-    /// from that CA.
+    /// as a valid one remains. Such a certificate can remain on disk if the process stopped between removing a CA and removing that CA's
+    /// certificate for this node.
     ///
     /// # Errors
     /// As [`Trust::install`].
@@ -200,9 +201,10 @@ impl Trust {
         let mut signers = Vec::new();
         if let Some(keyring) = keyring {
             let known = self.shown()?.known.clone();
-            // The keyring and the list of CAs are stored in two files, and one file can be one step of a CA change ahead of the other. The
-            // keyring is ahead if the process ended between the two writes. The keyring is behind if the answer to a report announced the
-            // end of the change before the log did. Then it has the keys of both the new CA and the dropped one.
+            // The keyring and the list of CAs are stored in two files, so during a replacement of the CA, one file can be a step ahead of
+            // the other. The keyring is ahead if the process stopped between writing the two files. The keyring is behind if this node
+            // learned from the answer to a report that the replacement has finished, but has not applied that log entry yet. In that case,
+            // the keyring still has the keys of both the new CA and the dropped CA.
             let mut opened = Err(PkiError::NoCluster);
             for ca in &known.trusted {
                 opened = opened.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
@@ -253,7 +255,7 @@ impl Trust {
         Ok(NextKeys { ca: authority.certificate().to_vec(), ca_key: authority.key(), join_key, term: 0 })
     }
 
-    /// The certificate (DER) of the CA in force; empty if there is none yet.
+    /// The certificate (DER) of the active CA (see `Shown::in_force`); empty if there is none yet.
     pub fn ca(&self) -> Vec<u8> {
         self.shown().map(|shown| shown.anchors[shown.in_force()].to_vec()).unwrap_or_default()
     }
@@ -263,7 +265,7 @@ impl Trust {
         self.shown().ok().map(|shown| shown.identity.clone())
     }
 
-    /// A certificate request (DER) to renew this node's certificate. `None` if no renewal is due: it is due after two thirds
+    /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal is due. A renewal is due after two thirds
     /// of the certificate's life, or when a new CA has to sign it.
     pub fn renewal(&self) -> Option<Vec<u8>> {
         let newest = |shown: &Shown| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
@@ -341,8 +343,8 @@ impl Trust {
         self.shown.read().unwrap_or_else(PoisonError::into_inner).clone().ok_or(PkiError::NoCluster)
     }
 
-    /// The CA that signs: normally the CA in force. With `newest`, it is the newest CA as soon as that CA may sign. Set `newest` if the
-    /// certificate's owner already belongs to the cluster.
+    /// Chooses the CA to sign with. Normally this is the active CA. If `newest` is set and the cluster has begun to issue certificates from
+    /// a new CA (`certify`), it is the new CA. Set `newest` if the certificate's owner already belongs to the cluster.
     fn signer(&self, newest: bool) -> Result<Arc<Authority>, PkiError> {
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let shown = self.shown()?;
@@ -353,7 +355,8 @@ impl Trust {
 }
 
 impl Shown {
-    /// Index of the CA in force: the first one, until servers show the certificates that the newest one signed.
+    /// Returns the index of the active CA. During a replacement, the old CA stays active until the cluster tells servers to present
+    /// certificates of the new CA (`show_newest`).
     fn in_force(&self) -> usize {
         if self.known.show_newest { self.anchors.len() - 1 } else { 0 }
     }

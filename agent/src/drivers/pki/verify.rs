@@ -1,8 +1,9 @@
 //! Decides which certificates TLS accepts.
 //!
 //! The cluster's CA must have signed the certificate, and the certificate must name the cluster. Administrator certificates and deploy
-//! certificates must be valid now. A node's certificate may have expired: between nodes the key in the node list counts, and clocks may be
-//! wrong. TLS also accepts callers without a certificate, because a joining node has none; the services then allow only joining.
+//! certificates must be valid now. An expired node certificate is accepted, because nodes authenticate each other by the keys in the node
+//! list, and their clocks may be wrong. TLS also accepts callers without a certificate, because a joining node has none. The gRPC services
+//! allow such callers only to join.
 
 use super::{
     Expected, PkiError, ca_cluster, ca_digest,

@@ -1,4 +1,6 @@
-//! The folder of one local instance, and the tombstone: a file that stays after the folder is removed.
+//! Manages the folder of each instance of the provider `local`. When an instance is terminated, its folder is replaced by a tombstone, a
+//! small file that prevents the same launch from being repeated. An instance's ordinal is its number, and its operation is the unique id of
+//! its launch.
 //!
 //! ```text
 //! instances/i-2/instance.json   which launch made it; written first
@@ -11,7 +13,8 @@
 //! instances/.i-2.new, .i-2.old  half created, half removed: nothing reads them
 //! ```
 //!
-//! A folder gets its name only when it is complete, and loses the name before it is emptied.
+//! A folder is created under a temporary name and renamed when it is complete. To remove a folder, we first rename it and then delete its
+//! content. So a folder with a regular name is always complete.
 
 use super::{ProviderError, file};
 use crate::{
@@ -65,7 +68,7 @@ pub struct Instances {
     path: PathBuf,
 }
 
-/// One instance's folder, locked: starts, stops and terminations happen one after the other.
+/// One instance's folder. This value holds a lock on the folder, so that starts, stops and terminations happen one after the other.
 #[derive(Debug)]
 pub struct Folder {
     pub id: String,
@@ -182,7 +185,7 @@ impl Instances {
         }
     }
 
-    /// The operation that was terminated under this id, if one was.
+    /// Reads the tombstone of an instance. Returns the instance's operation if the instance was terminated.
     pub fn tombstone(&self, id: &str) -> Result<Option<String>, ProviderError> {
         let path = self.path.join(format!("{id}.terminated"));
         match fs::read_to_string(&path) {
@@ -299,8 +302,9 @@ pub fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
 
 /// Copies an executable in small writes.
 ///
-/// The kernel caches the data of one write in one block, up to 2 MiB on ext4 since 6.16. A process that touches one byte of
-/// a block maps all of it. So an idle daemon copied by `fs::copy` was 0.6 MB larger than one copied like this.
+/// The kernel caches the data of one write in one block of memory (a folio), which can be up to 2 MiB on ext4 since Linux 6.16. A process
+/// that touches one byte of such a block maps the whole block. So large writes increase the program's resident memory: an idle daemon used
+/// 0.6 MB more when its file was copied with `fs::copy`.
 fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut source = File::open(from)?;
     let mut target = File::create_new(to)?;

@@ -1,9 +1,8 @@
 //! The `local` provider: an instance is a detached `discod` on a loopback address of its own.
 //!
-//! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: this
-//! process forks, prints the child's pid and exits. The child waits for one byte, which we send after we have written its
-//! `pid` file. If we die before that, the child reads the end of the pipe instead, and exits. So no instance ever runs
-//! without a record.
+//! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: that command forks,
+//! prints the child's pid and exits. The child waits for one byte, which we send after we have written its `pid` file. If we die before
+//! that, the child reads the end of the pipe instead, and exits. So no instance ever runs without a `pid` file.
 
 use super::{
     Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, file, first_operation,
@@ -53,7 +52,7 @@ pub struct LocalProvider {
 
 /// The address of an instance: 127.a.b.c. a (64 to 254) and b depend on the cluster's id, so that several clusters can run side by side.
 pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
-    // Cluster ids are random, so their low bits differ as much as any others.
+    // Cluster ids are random, so a simple remainder is evenly distributed.
     let a = 64 + cluster.0 % 191;
     let b = (cluster.0 / 191 + u64::from(ordinal / PER_NET)) % 256;
     let c = ordinal % PER_NET + 1;
@@ -63,8 +62,8 @@ pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
 impl LocalProvider {
     /// `root` is the project's `.disco` folder. New instances get a copy of `program`, a `discod`.
     pub fn new(root: PathBuf, cluster: ClusterId, cluster_name: String, program: PathBuf) -> LocalProvider {
-        // Instances run in `/`, so the path must be absolute. An instance names the root relative to its own folder, so we
-        // also resolve `..`: otherwise the path would grow each time one instance starts another.
+        // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an instance's configuration gives the root as
+        // `../..` from the instance's folder. Without this, the path would grow each time one instance starts another.
         let root = std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
         LocalProvider { instances: Instances::in_project(&root), root, cluster, cluster_name, program }
     }
@@ -102,7 +101,7 @@ impl LocalProvider {
     fn end(&self, folder: &Folder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let own = process.as_ref().filter(|process| process.is_ours());
-        // End the daemon first, so that it cannot start a task while we end them. If we are that daemon, we end ourselves last.
+        // End the daemon first, so that it cannot start a task while we end the tasks. If we are that daemon, we end ourselves last.
         if let (Some(process), None) = (&process, own) {
             process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End { id: folder.id.clone(), pid: process.pid, source })?;
         }
@@ -204,8 +203,8 @@ impl Provider for LocalProvider {
         // Write the tombstone first: from now on a repeated launch is refused, even if we die now.
         self.instances.mark_terminated(&folder)?;
         if self.process_of(&folder)?.is_some_and(|process| process.is_ours()) {
-            // A daemon cannot wait for its own end, so it only asks itself to end. The next leader repeats this call, and
-            // that removes the folder.
+            // A daemon cannot wait for its own end, so it only asks itself to end. The next leader repeats this call from another process,
+            // and then removes the folder.
             return self.end(&folder);
         }
         self.end(&folder)?;
@@ -224,7 +223,7 @@ impl Provider for LocalProvider {
 }
 
 /// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its settings without waiting for a request
-/// (RFC 9113, 3.4), so we need not send one.
+/// (RFC 9113, 3.4), so we need not send a request.
 fn hangs(socket: &Path) -> bool {
     // If nothing listens, the daemon is still starting, or already ending.
     let Ok(path) = SocketPath::of(socket) else { return false };
@@ -250,8 +249,8 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG") {
         command.env_remove(name);
     }
-    // glibc keeps the stacks of ended threads for reuse: 0.6 MB on a node that has started many tasks. Only this variable turns that off,
-    // and the node's other processes inherit it. musl, which releases use, keeps no stacks.
+    // glibc caches the stacks of finished threads, which costs 0.6 MB on a node that has started many tasks. This variable is the only way
+    // to turn the cache off, and the node's other processes inherit it. Release builds use musl, which has no such cache.
     if std::env::var_os("GLIBC_TUNABLES").is_none() {
         command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0");
     }

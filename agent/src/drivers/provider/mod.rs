@@ -1,8 +1,9 @@
 //! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), or machines that exist already (`hosts`).
 //!
-//! Every provider follows these rules, so that the leader can repeat a call without carrying it out twice. A launch is identified by its
-//! operation. An operation that was terminated is never launched again. Starting, stopping or terminating an instance that is already in
-//! that state succeeds. `tests/providers` checks each provider. [`Capabilities`] says what a provider cannot do at all.
+//! Every provider follows these rules, so that the leader can repeat a call without carrying it out twice. Each launch has a unique id,
+//! called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
+//! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
+//! [`Capabilities`] says what a provider cannot do at all.
 
 pub mod aws;
 mod folder;
@@ -83,7 +84,7 @@ pub trait Provider: Send + Sync {
     fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError>;
 }
 
-/// What a provider can do at all. Everything else fails with [`ProviderError::Unsupported`].
+/// The operations that a provider supports. Everything else fails with [`ProviderError::Unsupported`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
     /// It can create machines, and end them for good.
@@ -117,7 +118,7 @@ pub struct Launched {
 pub struct Drift {
     /// `security group sg-1`, `instance i-2`.
     pub what: String,
-    /// What is wrong with it, for a person.
+    /// What is wrong with it, as a message for the user.
     pub detail: String,
 }
 
@@ -183,7 +184,7 @@ pub enum ProviderError {
 }
 
 impl ProviderError {
-    /// One sentence that says what a person can do, if the provider's own text does not.
+    /// Returns one sentence of advice for the user, for errors whose original message gives no advice.
     fn remedy(&self) -> Option<String> {
         match self {
             ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),

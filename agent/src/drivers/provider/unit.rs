@@ -1,7 +1,7 @@
-//! Everything that makes a machine a node: a user, folders, a configuration and two systemd units.
+//! Everything that is installed to turn a machine into a node: a user, folders, a configuration and two systemd units.
 //!
-//! `disco` uses these scripts over SSH, and a launch's user data contains them. The installer puts the program at
-//! [`PROGRAM_NEW`] and the configuration at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That
+//! `disco` uses these scripts over SSH, and the startup script (user data) of a launched cloud machine contains them. The installer puts
+//! the program at [`PROGRAM_NEW`] and the configuration at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That
 //! script checks what is done already, so it may be interrupted anywhere and run again.
 //!
 //! **Root never works below [`DATA_DIR`].** That folder belongs to the user that runs the daemon. This user can
@@ -28,7 +28,7 @@ pub const UNIT: &str = "disco.service";
 pub const RUNNER_UNIT: &str = "disco-runner.service";
 /// The folder with the runner's program. Only root may write there, because root runs this program.
 pub const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
-/// The folder for a program that the runner does not have yet.
+/// The folder in which a new program for the runner is placed before the runner switches to it.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
 /// A prefix for commands in root's shell. It runs the command as the node's user (setpriv(1), util-linux).
@@ -100,10 +100,10 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` keeps the users of services away from the credentials
-/// that a cloud gives to its machines; the unit starts even if this line fails, for example because the program `ip` is missing. Outside a
-/// cloud, a failure does no harm. The rules are marked `protocol kernel`, because systemd-networkd deletes all other rules that it has not
-/// made.
+/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that block the Unix users of
+/// services from the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails, for
+/// example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
+/// because systemd-networkd deletes foreign rules unless they have this mark.
 pub const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
 Description=Tasks of the Disco node
@@ -125,7 +125,7 @@ UMask=0077
 WantedBy=multi-user.target
 ";
 
-/// The setup script, for a POSIX shell. Its output is for people; its exit code says whether the setup succeeded.
+/// The setup script, for a POSIX shell. Its output is meant for the user, and its exit code says whether the setup succeeded.
 pub fn setup() -> String {
     SETUP.replace("@UNIT@", UNIT_TEXT).replace("@RUNNER_UNIT@", RUNNER_UNIT_TEXT)
 }
@@ -198,9 +198,11 @@ if [ -n "$changed" ]; then systemctl --no-block restart disco.service; else syst
 "#;
 
 /// Returns a script for root that switches the runner to this program while the tasks keep running. If root has no copy of the program, the
-/// script changes nothing and prints [`MISSING`]: put the program into [`RUNNER_NEW`], named `discod`, and run the script again.
+/// script changes nothing and prints [`MISSING`]. In that case, put the program into [`RUNNER_NEW`], named `discod`, and run the script
+/// again.
 ///
-/// If root has no copy of the program yet, the digest must come from the administrator and not from a node.
+/// If root has no copy of the program yet, the digest must come from the administrator and not from a node. Otherwise a compromised node
+/// could make root run any program.
 pub fn renewal(program: &Digest) -> String {
     RENEWAL.replace("@SHA256@", program.as_str())
 }
@@ -226,8 +228,8 @@ mv -f $from/discod discod
 mv -f .old before/discod
 "#;
 
-/// Removes the node with its tasks, its data, the units and the user. Also a script for root. If a user has the same name
-/// but another home, that user is not ours: neither the user nor its processes are touched.
+/// A script for root that removes the node with its tasks, its data, the units and the Unix user `disco`. If that user has another home
+/// folder than ours, Disco did not create it, so the script leaves the user and its processes alone.
 pub const REMOVAL: &str = r#"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 systemctl disable disco.service >/dev/null 2>&1
 systemctl stop disco.service >/dev/null 2>&1

@@ -1,7 +1,7 @@
 //! Tells the runner that its mover has been busy with the disk for too long.
 //!
 //! The runner and the mover share this timer. The mover starts it before each disk access and stops it afterwards. If the disk does not
-//! answer in time, the timer expires and wakes the runner. As long as the disk answers in time, the runner need not wake.
+//! answer in time, the timer expires and wakes the runner. As long as the disk answers in time, the runner is not woken at all.
 
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 use std::{
@@ -10,8 +10,8 @@ use std::{
     time::Duration,
 };
 
-/// How long a disk access may take before the timer wakes the runner. While the disk hangs, a service that writes a lot is blocked for this
-/// long, and a little longer.
+/// How long a disk access may take before the timer wakes the runner. While the disk hangs, a service that writes a lot is blocked for
+/// slightly longer than this.
 pub const PATIENCE: Duration = Duration::from_millis(400);
 
 #[derive(Debug)]

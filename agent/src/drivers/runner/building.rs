@@ -1,6 +1,7 @@
 //! Tasks that have a process and a record, but whose program does not run yet.
 //!
-//! The program may call another service with its first instruction. So it waits until the task's links are open.
+//! A program may connect to another service as soon as it starts. So the runner delays the program until the task's links (its local ports
+//! that lead to other services) are open.
 
 use super::{
     container,
@@ -27,7 +28,7 @@ impl Building {
     /// Waits until the program runs. `opened`: gets a message when the task's links are open.
     ///
     /// # Errors
-    /// The reason why it does not run, as text for people. Only the task's record is left then.
+    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub async fn finish(self, opened: Receiver<()>) -> Result<(), String> {
         match self {
             Building::Container(building) => building.finish(opened).await,
@@ -52,7 +53,7 @@ pub struct HeldProgram {
     pub means: Means,
 }
 
-/// The reason why the program does not run, for people.
+/// Builds a message for the user that says why the program could not be started.
 pub fn words(failure: &ExecFailure, spec: &ServiceSpec, path: &Path) -> String {
     let why = &failure.source;
     match failure.step {

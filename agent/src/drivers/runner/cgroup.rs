@@ -1,11 +1,11 @@
-//! One control group (v2) per task, where this node may create groups.
+//! Creates one control group (cgroup v2) per task, if this node has the permission to create groups.
 //!
 //! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
 //! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
 //!
-//! A rule of the kernel (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint"): only a group without processes of its
-//! own can pass controllers down. So the runner moves itself, the daemon and their helpers into a leaf group beside the tasks, if the group
-//! contains no process of another program.
+//! A rule of the kernel (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint"): a group can enable controllers for its
+//! child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of their
+//! group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another program.
 
 use crate::model::ids::NodeId;
 use std::{
@@ -23,7 +23,8 @@ pub(super) const OWN_LEAF: &str = "disco-daemon";
 pub(super) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;
-/// How long a group may still count a process that has ended, and how often to check.
+/// A group may still list a process shortly after the process has exited. These constants say how long to wait for the process to
+/// disappear, and how often to check.
 const SETTLED_WITHIN: Duration = Duration::from_millis(200);
 const SETTLES_IN: Duration = Duration::from_millis(2);
 /// A task that runs as root may create groups inside its own group, to any depth. These constants limit how many levels we search, and how
@@ -88,7 +89,8 @@ impl Cgroups {
         let mut limited = true;
         if let Some(bytes) = memory {
             limited &= fs::write(leaf.join("memory.max"), bytes.to_string()).is_ok();
-            // Without this, a task at its limit would swap instead of being killed. Without swap the file does not exist.
+            // Forbid swap. Otherwise a task at its limit would swap instead of being killed. Ignore errors, because the file does not exist
+            // on a machine without swap.
             let _ = fs::write(leaf.join("memory.swap.max"), "0");
         }
         if let Some(milli) = cpus_milli {
@@ -101,7 +103,7 @@ impl Cgroups {
     /// Limits the number of processes and threads in a group. `false`: this machine cannot do it.
     pub fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
-        // Each group must pass the controller down.
+        // The `pids` controller must be enabled in both groups above the leaf.
         let passed = [&self.base, &self.tasks].into_iter().all(|group| fs::write(group.join("cgroup.subtree_control"), "+pids").is_ok());
         passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
     }
@@ -136,7 +138,8 @@ fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }
 
-/// The node's group, which is the parent of the task's group `leaf`; `None` if the task's group is not where a node would have created it.
+/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent does not have the name of this
+/// node's group.
 pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
     leaf.parent().filter(|group| group.ends_with(name_of(node)))
 }
@@ -169,7 +172,8 @@ pub fn remove_empty(node: &Path) {
     let _ = fs::remove_dir(node);
 }
 
-/// Removes a group with all groups inside it, but only if none of them contains a process. A running task keeps its empty groups too.
+/// Removes a group with all groups inside it, but only if none of them contains a process. So the empty groups that a running task has
+/// created inside its group are kept.
 fn remove_if_empty(leaf: &Path) {
     if members(leaf).is_empty() {
         remove_inside(leaf, LEVELS_MAX);
@@ -218,7 +222,8 @@ fn pass_down(group: &Path) -> io::Result<()> {
     fs::write(&control, "+memory +cpu")
 }
 
-/// After an upgrade, the daemon and its runner may run two versions of the program, so compare only the name of its file.
+/// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and
+/// the runner may run different versions.
 fn is_our_program(pid: &str) -> bool {
     let name = |pid: &str| {
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
@@ -288,7 +293,8 @@ pub enum OutOfMemory {
 pub fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
     let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
-    // Kernel documentation, cgroup-v2: `oom_kill` counts for any reason, `oom` only when this group was at its limit.
+    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when
+    // this group has reached its own limit.
     happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { OutOfMemory::Machine })
 }
 

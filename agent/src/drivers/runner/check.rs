@@ -1,7 +1,7 @@
-//! Checks again and again whether a task works.
+//! Runs the periodic health checks of a task.
 //!
-//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because it must also start the task again. So no
-//! checks run while no daemon is connected. A paused task is not checked either.
+//! The runner only carries out the checks. The daemon decides when a task is unhealthy, because the daemon is also the one that restarts
+//! the task. So no checks run while no daemon is connected. A paused task is not checked either.
 
 use super::{
     exec::{self, Beside},
@@ -26,8 +26,8 @@ use std::time::{Duration, Instant};
 /// While a task starts, the pause between its checks grows from `FIRST_PAUSE` to `STARTING_PAUSE_MAX`. Slow checks get longer pauses.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
-/// While a task starts, the pause after a check is at least this many times the check's duration, so that slow checks do not delay the
-/// start.
+/// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
+/// much processor time from the starting task.
 const REST: u32 = 2;
 /// How much of a program's last output is kept, in bytes.
 const OUTPUT_BYTES: usize = 200;
@@ -35,11 +35,12 @@ const OUTPUT_BYTES: usize = 200;
 /// The checks of one running task.
 pub(super) struct Checks {
     plan: HealthPlan,
-    /// The secrets of the task, for a program that checks it. `None`: another runner has started the task, and the daemon must send them.
+    /// The task's secrets, which a check command needs. `None` if an earlier runner started the task. The daemon must then send the secrets
+    /// again.
     secrets: Option<TaskSecrets>,
     /// Whether a check has passed since the task started.
     pub passed: bool,
-    /// `None`: no checks run now. Dropping it also ends the current check.
+    /// The async task that runs the checks, or `None` while checks are suspended. Dropping it also cancels the current check.
     going_on: Option<smol::Task<()>>,
     task: TaskNumber,
     /// One of the task's processes, if the task has a network of its own.
@@ -69,8 +70,8 @@ impl Checks {
         self.plan.limits
     }
 
-    /// What a daemon that has just connected must know in addition to `TaskEvent::Up`. The last result may have been lost with the previous
-    /// connection.
+    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. They repeat whether a check has passed,
+    /// because that result may have been lost with the previous connection.
     pub fn summary(&self) -> impl Iterator<Item = TaskEvent> {
         let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
         passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
@@ -107,8 +108,8 @@ async fn keep_checking(
         let began = Instant::now();
         if let Some(result) = check(&plan, task, &secrets, &messages).await {
             let works = result.is_ok();
-            // Report the task's ports first. Services that wait for this task call it as soon as it is healthy, and links are open only for
-            // known ports.
+            // Report the task's ports before reporting that it is healthy. Services that wait for this task connect as soon as it is
+            // healthy, and their connections are forwarded only to ports that have been reported.
             if fails
                 && works
                 && let Some(pid) = pid
@@ -125,7 +126,7 @@ async fn keep_checking(
     }
 }
 
-/// Checks once. `None`: that is not possible now.
+/// Runs one check. Returns `None` if no check can run now.
 async fn check(plan: &HealthPlan, task: TaskNumber, secrets: &TaskSecrets, messages: &Sender<Message>) -> Option<Result<(), String>> {
     let (answer, beside) = async_channel::bounded(1);
     messages.send(Message::Exec { task, answer }).await.ok()?;

@@ -1,4 +1,4 @@
-//! Pauses the services of a volume for the process that copies it.
+//! Starts the child process that backs up (copies) a volume, and pauses the services that use the volume when the child asks for that.
 //!
 //! The runner does not rely on the copying process: if that process ends or takes too long, the runner resumes the services. If the runner
 //! itself ends meanwhile, the next runner finds a note on the disk and resumes them.
@@ -23,9 +23,10 @@ use std::{
     time::Duration,
 };
 
-/// Extension of the notes about paused services. Before it comes the number of the volume.
+/// The extension of the marker files (notes) that record a pause. A note is named `<volume number>.paused`.
 const PAUSED: &str = "paused";
-/// The requests of the child. The answer to each is `YES` or `NO`. After `PAUSE` come 8 bytes: the longest pause in milliseconds.
+/// The requests of the child. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the pause in
+/// milliseconds.
 pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
@@ -34,8 +35,8 @@ const NO: u8 = b'n';
 /// page cache, so that a large copy does not push the services' cached files out of memory.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
-/// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns how the child has failed, or
-/// `None`. `runner`: the runner's folder.
+/// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns the child's exit status if it
+/// failed, and `None` on success. `runner`: the runner's folder.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -62,7 +63,7 @@ pub(super) async fn copy(
         {
             log::warn!("cannot pause the services of a volume: {error}");
         }
-        // The child must not wait for an answer.
+        // Close the connection, so that the child does not wait for an answer that will never come.
         let _ = ours.get_ref().shutdown(std::net::Shutdown::Both);
         std::future::pending().await
     };
@@ -126,7 +127,7 @@ async fn attend(
         let held = hold(messages, volume, false).await;
         *has_paused = false;
         fs::remove_file(note)?;
-        // If the time was over, the answer follows the child's next request.
+        // After a timeout, the child has not sent `RESUME` yet. When it does, the start of this loop answers `NO`.
         if in_time? {
             child.write_all(&[if paused && held { YES } else { NO }]).await?;
         }

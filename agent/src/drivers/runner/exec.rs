@@ -60,7 +60,7 @@ const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 pub(super) struct Beside {
     pub node: Arc<NodeInfo>,
     pub task: TaskFile,
-    /// See `Running::has_begun`.
+    /// Whether the task's own program has started. `disco exec` is refused until then.
     pub has_begun: bool,
     pub means: Means,
     /// Closes when all programs beside tasks must end.
@@ -68,7 +68,7 @@ pub(super) struct Beside {
 }
 
 impl Beside {
-    /// Whether the task exists only for this program.
+    /// Whether this is a task of `disco run`, which exists only to run this program.
     pub fn is_single(&self) -> bool {
         single_of(&self.task.order.service).is_some()
     }
@@ -294,8 +294,8 @@ impl Running {
 
 impl Running {
     /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
-    /// last `kept` bytes of its output. The whole result is `None` if the runner's program is being replaced. When this returns, none of
-    /// the program's processes is left.
+    /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
+    /// returns, none of the program's processes is left.
     pub async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);
@@ -337,8 +337,8 @@ impl Running {
     }
 }
 
-/// Returns when the other side has closed the connection. No other code notices a closed connection while the program does not read its
-/// input.
+/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection while the
+/// program does not read its input, and so would not notice the close.
 async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     while !syscall::is_hung_up(stream)? {
         async_io::Timer::after(HANG_UP_LOOK).await;

@@ -19,10 +19,11 @@ use std::{
 
 /// The process's socket in the daemon's data dir.
 pub const SOCKET: &str = "ingress.sock";
-/// As long as this file exists, the process is needed. The process cannot look into the data dir, but it has this file open.
+/// The ingress process exits when this file is deleted. The process has no access to the data dir, so it keeps the file open and checks the
+/// file's link count.
 const LIFE: &str = "ingress.life";
 
-/// Starts the process, and returns when it listens on its socket. `folder`: the data dir. Its owner may talk to the process.
+/// Starts the process, and returns when it listens on its socket. `folder` is the data dir. The folder's owner may connect to the socket.
 ///
 /// # Errors
 /// The folder cannot be used, or the process does not start.

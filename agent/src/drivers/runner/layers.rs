@@ -34,14 +34,14 @@ pub const FOLDER: &str = "layers";
 pub const NEW: &str = "new";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
-/// Extension of notes about layers that may not be on the disk yet. Before it comes the id of the boot.
+/// Extension of the marker files (notes) for layers that may not be synced to the disk yet. Such a note is named `HEX.<boot id>.unsynced`.
 const UNSYNCED: &str = "unsynced";
 
 /// Extension of notes about layers for which the disk had too little room.
 const TOO_LITTLE: &str = "too-little";
 
-/// A note that the disk was too full for a layer, with the free space at that time. The daemon asks again and again for an image that a
-/// task needs, and each try would fill the disk.
+/// A note that the disk was too full for a layer, with the free space at that time. The note prevents useless retries. The daemon keeps
+/// asking for an image that a task needs, and without the note, each attempt would fill the disk again.
 pub struct TooLittle(PathBuf);
 
 impl TooLittle {
@@ -63,7 +63,7 @@ impl TooLittle {
     }
 
     pub fn forget(&self) {
-        // Usually there is none.
+        // Ignore the error, because usually there is no note.
         let _ = fs::remove_file(&self.0);
     }
 }
@@ -163,7 +163,7 @@ fn is_being_unpacked(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == NEW) && File::open(path).is_ok_and(|folder| folder.try_lock().is_err())
 }
 
-/// Deletes a folder, even if its owner may not write into folders in it, or if its files belong to other users of the image.
+/// Deletes a folder, even if it has read-only subfolders, or files that belong to other users of the image.
 ///
 /// # Errors
 /// As `std::fs::remove_dir_all`.
@@ -204,8 +204,8 @@ pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, diges
     }
 }
 
-/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns how the child has
-/// failed, or `None`. `descriptor_3`: an additional descriptor for the child.
+/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns the child's exit
+/// status if it failed, and `None` on success. `descriptor_3`: an additional descriptor for the child.
 ///
 /// # Errors
 /// The process cannot be started.

@@ -1,7 +1,10 @@
-//! Kills tasks whose lease (`model::lease`) is over, even if the daemon hangs or is gone.
+//! Kills tasks whose lease has expired, even if the daemon hangs or is gone. A lease (`model::lease`) is a time-limited permission to run,
+//! which the node renews by reaching the leader. A task needs a lease if the cluster may restore its volumes on another node, because two
+//! copies of such a task must never run at once.
 //!
-//! The file `lease` has the boot id and the beginning of the lease, for the next runner. CLOCK_BOOTTIME is the same for all processes, no
-//! person can set it, and it counts the time in which the machine sleeps.
+//! The file `lease` stores the boot id and the start time of the lease, so that a restarted runner can continue to enforce the lease. Times
+//! use the clock CLOCK_BOOTTIME, because it is the same for all processes, cannot be set, and keeps counting while the machine is
+//! suspended.
 
 use super::record::TaskFile;
 use crate::{
@@ -23,7 +26,8 @@ use std::{
     time::Duration,
 };
 
-/// Timers do not count the time in which the machine sleeps. So after a sleep, a task may run for this long.
+/// How often to check the lease. Timers stop while the machine is suspended, so after a resume, a task may outlive its lease by up to this
+/// time.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// How long the task's watcher gets to kill the task before this module kills it directly. The watcher goes first because it records the
 /// reason, but it may have to wait for the disk.
@@ -43,7 +47,7 @@ pub struct NodeLease {
 }
 
 impl NodeLease {
-    /// `folder`: the runner's folder. Without a readable file of this boot, there is no lease.
+    /// `folder`: the runner's folder. If the file is unreadable or was written before the last reboot, the node has no lease.
     pub(super) fn read(folder: &Path) -> Arc<NodeLease> {
         let path = folder.join("lease");
         let read = || fs::read_to_string(&path).ok()?.strip_prefix(&process::boot().ok()?)?.trim().parse().ok();
@@ -72,7 +76,8 @@ impl NodeLease {
         if Lease::of(spec).is_some_and(|lease| self.left(lease).is_zero()) { Err(LAPSED.into()) } else { Ok(()) }
     }
 
-    /// Kills the task when its lease is over. The future never ends. `stop` asks the task's watcher to kill it for this reason.
+    /// Kills the task when its lease is over. The future never ends. The callback `stop` asks the task's watcher to kill the task, and
+    /// receives the reason.
     pub(super) fn enforce<F: Fn(String)>(self: &Arc<Self>, task: &TaskFile, stop: F) -> impl Future<Output = ()> + use<F> {
         let leased = Lease::of(&task.order.spec).map(|lease| (lease, self.clone(), task.process()));
         async move {

@@ -1,4 +1,5 @@
 //! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
+//! That process forwards connections between services.
 
 use super::{
     container::link_rules,
@@ -81,8 +82,8 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
 async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
-    // Skip tasks that have ended, which the supervisor may still list. Their records have no network any more, so they would seem to use
-    // the node's network.
+    // Skip tasks that have ended, which the supervisor may still list. The records of such tasks have no network any more, so they would
+    // seem to use the node's network.
     tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }
 

@@ -14,15 +14,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How often to look: a tenth of the time since the last change, within these limits. So a program that needs long to start is noticed with
-/// little delay, and a program that runs for days costs little.
+/// The limits of the polling interval. The interval is a tenth of the time since the ports last changed. So the port of a slowly starting
+/// program is noticed with little delay, and polling costs little for a program that runs for days.
 const LOOK_MIN: Duration = Duration::from_millis(100);
 const LOOK_MAX: Duration = Duration::from_secs(5);
 /// Each change becomes an entry in the cluster's log. So after this many changes, the runner looks only every `LOOK_MAX`, because the
 /// program may open and close ports all the time.
 const QUICK_CHANGES: u32 = 50;
 
-/// Reports the ports of a container's network whenever they change, until it has ended. `pid`: one of its processes.
+/// Reports the ports of a container's network whenever they change, until the container has ended. `pid`: one of its processes.
 pub async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
     let (mut known, mut changed, mut changes) = (None, Instant::now(), 0);
     loop {
@@ -78,7 +78,7 @@ fn socket(line: &str) -> Option<(&str, u16, &str)> {
 
 fn listening_port(line: &str) -> Option<u16> {
     const LISTEN: &str = "0A";
-    /// 127.x.x.x and ::1: the kernel writes each group of four bytes with the last byte first.
+    /// The address ::1. The kernel writes each group of four bytes in reverse order. For the same reason, 127.x.x.x ends with `7F`.
     const LOOPBACK_6: &str = "00000000000000000000000001000000";
     let (address, port, state) = socket(line)?;
     let is_loopback = address.len() == 8 && address.ends_with("7F") || address == LOOPBACK_6;

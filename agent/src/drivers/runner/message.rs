@@ -1,4 +1,4 @@
-//! The messages to the supervisor: from the daemon, and from the futures that wait for something.
+//! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
 
 use super::{
     cgroup::Cgroups,
@@ -39,7 +39,7 @@ pub enum Message {
     Unpacking,
     /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
-    /// Another program must take over.
+    /// Asks the runner to replace itself with another version of `discod`.
     Renew(Wish),
     /// Sent some seconds after `Renew`.
     RenewalLate,
@@ -67,7 +67,8 @@ pub enum Message {
         task: TaskNumber,
         answer: Sender<Result<Beside, String>>,
     },
-    /// This task of `disco run` must end: its program has ended. `if_unused`: only if no program has begun.
+    /// This task of `disco run` must end: its program has ended. If `if_unused` is set, the task must end only if no program was ever
+    /// requested in it.
     Unneeded {
         task: TaskNumber,
         if_unused: bool,
@@ -78,7 +79,7 @@ pub enum Message {
     Listening(TaskNumber, Vec<u16>),
     /// The links of this task are open.
     Linked(TaskNumber),
-    /// A health check of this task has failed for this reason, or has passed.
+    /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
     Checked(TaskNumber, Option<String>),
     /// How much of this task's output is missing in its log, in total.
     Lost(TaskNumber, Lost),
@@ -93,8 +94,8 @@ pub enum Message {
 pub enum Stopped {
     /// The runner is not needed any more.
     Idle,
-    /// Another program must take over. No task is being started, and no program runs in the environment of a task. If the other program
-    /// cannot run, the supervisor can continue.
+    /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
+    /// environment of a task. If the other version cannot be executed, the supervisor can continue.
     Renew(Wish),
 }
 

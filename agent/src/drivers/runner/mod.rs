@@ -101,9 +101,10 @@ pub struct Setting {
 /// Who has started the runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Starter {
-    /// The daemon of this node, with its own rights. The runner ends when it has nothing to do.
+    /// The daemon of this node started the runner, which then has the same rights as the daemon. The runner ends when it has nothing to do.
     Daemon(NodeId),
-    /// The service manager, as root. `socket`: where `daemon`, the daemon's user, reaches the runner.
+    /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and `socket` is the path at which the daemon
+    /// connects to the runner.
     ServiceManager { socket: PathBuf, daemon: User },
 }
 
@@ -123,7 +124,8 @@ pub struct Prepared {
     listener: UnixListener,
     /// As long as this process keeps the lock, no other runner works with the folder.
     lock: File,
-    /// Set only after a renewal of the runner's program. The connection to the process that asked for the renewal.
+    /// The connection to the process that requested a renewal. It is set only after a renewal, in which the runner replaces its program
+    /// through execve(2) and keeps its pid.
     asker: Option<UnixStream>,
     /// The descriptors that the previous program used to move the tasks' output.
     former_output: Vec<OwnedFd>,
@@ -222,7 +224,7 @@ impl Prepared {
         let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
         let mut supervisor = Supervisor::new(node, means, output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
-        // Now this program has opened the pipes itself, and the old mover ends.
+        // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
         drop(former_output);
         asker.into_iter().for_each(renewal::report_done);
         listener.set_nonblocking(true)?;
@@ -262,7 +264,8 @@ async fn accept(listener: &Async<UnixListener>, daemon: u32, layers: Arc<Path>, 
     }
 }
 
-/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but it can be changed by mistake.
+/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but the mode could be changed by
+/// mistake.
 fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
     rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
 }

@@ -3,9 +3,9 @@
 //! Only this process writes the logs. A disk may hang, and a process that waits for a disk cannot be killed. The runner does not access the
 //! logs, so it continues to work meanwhile. The mover has the rights of the daemon's user, who owns the logs.
 //!
-//! The mover first moves output from a pipe to the *hold*, a file in memory that the runner keeps open, and then to the log. If the mover
-//! is killed, the next mover writes the content of the hold to the same place in the log again. So no line is lost, and no line appears
-//! twice.
+//! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log. The hold is an in-memory file that the
+//! runner keeps open, so it survives the mover. It also records the offset in the log at which its content belongs. If the mover is killed,
+//! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
 
 use super::{
     alarm::Alarm,
@@ -58,8 +58,8 @@ struct Mover {
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
     waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
-    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still wait for the disk,
-    /// and would overwrite lines of the new one.
+    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still be blocked in a
+    /// write. Without the lock, that write could overwrite lines of the new mover.
     _lock: File,
 }
 
@@ -94,7 +94,7 @@ impl Mover {
         // The next runner opens the pipes of running tasks again. But if a task has ended, only this process still has its pipe open, and
         // the last output would be lost.
         for index in 0..self.sources.len() {
-            // Move at most twice the capacity of a pipe: the next mover cannot start before this one has ended.
+            // Move at most twice the capacity of a pipe, because the next mover cannot start before this one has ended.
             if self.move_from(index)? == PIECE {
                 self.move_from(index)?;
             }
@@ -313,8 +313,8 @@ impl Source {
         }
     }
 
-    /// Writes to the end of the log, or where a killed mover wanted to write. Output that cannot be written, for example because the disk
-    /// is full, counts as lost: the task must not be blocked.
+    /// Appends to the log. If `offset` is given, writes at that offset instead, to repeat the write of a mover that was killed. Output that
+    /// cannot be written, for example because the disk is full, is dropped and counted as lost, because the task must not be blocked.
     fn write(&mut self, output: &[u8], offset: Option<u64>) {
         let offset = offset.unwrap_or(self.length);
         match &self.file {
@@ -357,9 +357,9 @@ impl Source {
 
     fn look(&mut self) {
         self.grown = None;
-        // If this look fails, the new lines get the time of the next look.
+        // `LogFile::look` records the time of the new lines. If it fails, these lines get the time of the next successful call.
         if let (Ok(_), Some(file)) = (self.log.look(wall_ms()), &self.file) {
-            // On some file systems a log that is too long has to be emptied.
+            // Read the length again, because on some file systems `LogFile::look` shortens a long log by truncating it to zero.
             self.length = file.metadata().map_or(self.length, |about| about.len());
         }
     }

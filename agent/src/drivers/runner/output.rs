@@ -39,7 +39,8 @@ use std::{
 
 /// How often to look for pipes that are getting full, while the disk hangs.
 const DISCARD_EVERY: Duration = Duration::from_millis(20);
-/// How many times to ask the service manager for the scope. For a moment it refuses, while it removes an earlier scope.
+/// How many times to ask systemd to create the scope (a systemd unit with the control group for all tasks). systemd briefly refuses while
+/// it is still removing an earlier scope of the same name.
 const SCOPE_TRIES: u32 = 5;
 const SCOPE_AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether the scope exists.
@@ -80,7 +81,7 @@ struct Pipe {
     task: TaskNumber,
     reader: Arc<OwnedFd>,
     log: String,
-    /// The current mover has got this pipe.
+    /// Whether this pipe has been sent to the current mover.
     attended: bool,
     lost: Lost,
     /// This channel closes when all output is in the log.
@@ -152,7 +153,8 @@ impl Output {
         Some(scope.folder())
     }
 
-    /// Whether another program may take over now: the mover has every pipe, and has been told about all discarded output.
+    /// Whether the runner may replace its program now. That is the case if the mover has every pipe, and has been told about all discarded
+    /// output.
     pub fn is_settled(&self) -> bool {
         let pipes = self.pipes();
         let is_known = |pipe: &Pipe| pipe.attended && pipe.lost.bytes == 0;
@@ -164,7 +166,7 @@ impl Output {
     pub fn descriptors(&self) -> Vec<OwnedFd> {
         let pipes = self.pipes();
         let mover = pipes.mover.iter().map(|mover| mover.as_fd());
-        // Skip a descriptor that cannot be copied. That only makes the wait for the next mover longer.
+        // Skip a descriptor that cannot be duplicated. The only effect is a longer gap until the next mover takes over.
         pipes.open.values().map(|pipe| pipe.reader.as_fd()).chain(mover).filter_map(|fd| fd.try_clone_to_owned().ok()).collect()
     }
 

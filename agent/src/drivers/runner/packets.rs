@@ -22,7 +22,8 @@ const PACKET_BYTES_MAX: usize = 1024;
 /// From the runner to the mover.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ToMover {
-    /// The first message. The descriptors are the hold and the alarm.
+    /// The first message. It carries two descriptors: the hold (the mover's in-memory buffer file, see `mover`) and the timer that detects
+    /// a hanging disk (see `alarm`).
     #[n(0)]
     Begin {
         /// The folder with all logs.
@@ -46,7 +47,7 @@ pub enum ToMover {
         #[n(1)]
         lost: Lost,
     },
-    /// The answer to `Ready`: the runner does not read the pipes any more.
+    /// The answer to `Ready`. The runner has stopped reading and discarding output from the pipes, so the mover may continue.
     #[n(3)]
     GoOn,
 }
@@ -95,7 +96,7 @@ impl Lost {
 pub struct Packets(OwnedFd);
 
 impl Packets {
-    /// Both ends. Neither blocks.
+    /// Creates both ends of the socket, in non-blocking mode.
     ///
     /// # Errors
     /// As socketpair(2).
@@ -125,7 +126,7 @@ impl Packets {
     /// The next message and its descriptors. `None`: the other end is closed.
     ///
     /// # Errors
-    /// `WouldBlock` when there is none.
+    /// `WouldBlock` if no message has arrived.
     pub fn receive<T: for<'b> Decode<'b, ()>>(&self) -> io::Result<Option<(T, Vec<OwnedFd>)>> {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
         let mut control = RecvAncillaryBuffer::new(&mut space);

@@ -17,7 +17,8 @@ use std::{
 /// How long to wait until all processes are frozen. A process stops only when its system call has ended, and `fsync` can take seconds.
 const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// `pid` leads the task's process group, and is alive or not reaped yet. Pausing twice is the same as pausing once.
+/// Pauses the task if `on` is set, and resumes it otherwise. `pid` is the leader of the task's process group, and must not have been reaped
+/// yet. Pausing twice is the same as pausing once.
 ///
 /// # Errors
 /// Neither the freezer nor signals work.
@@ -31,8 +32,9 @@ pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
     }
 }
 
-/// Completes [`pause`] for a copy: also pauses or resumes the task's programs of `disco exec` and `disco run`, which have groups beside the
-/// task's. Returns when all processes have stopped; `false`: some have not.
+/// Call this after [`pause`] when a task is paused for a backup of a volume. It also pauses or resumes the programs that `disco exec` and
+/// `disco run` started in the task, which have their own cgroups next to the task's. When pausing, it waits until all processes have
+/// stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
 pub fn for_copy(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
     let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();

@@ -1,8 +1,9 @@
 //! The pipe that a task writes its output to.
 //!
-//! It is a named pipe, and the task has it open for reading and writing. So the task needs no other reader: it neither gets SIGPIPE nor
-//! fails when it opens `/dev/stderr` again. The pipe's mode lets all users write to it, because a program may switch to another user and
-//! then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because they may not enter its folder.
+//! It is a named pipe, and the task has it open for reading and writing. So the pipe always has a reader, even while no mover runs. The
+//! task therefore never gets SIGPIPE, and can always reopen `/dev/stderr`. The pipe's mode lets all users write to it, because a program
+//! may switch to another user and then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because
+//! they may not enter its folder.
 //!
 //! A task may also read from its pipe. So the mover may find less output than the task has written.
 
@@ -69,8 +70,8 @@ pub enum Taken {
     End,
 }
 
-/// Moves at most `bytes_max` bytes out of the pipe into `file`, which begins to grow at `offset`. The kernel moves them in one
-/// step: they are always in the pipe or in the file, even if this process is killed.
+/// Moves at most `bytes_max` bytes out of the pipe into `file`, starting at `offset`. The kernel moves the bytes atomically, so each byte
+/// is either in the pipe or in the file, even if this process is killed.
 ///
 /// # Errors
 /// As splice(2).

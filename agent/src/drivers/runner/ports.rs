@@ -1,8 +1,8 @@
-//! Chooses the node's ports that a task gets.
+//! Chooses which ports of the node a task gets.
 //!
-//! Only the kernel knows which ports are free, so we test a port by binding it. We must release the port before the task's program can bind
-//! it. Until the program has done so, the port looks free. So the caller passes the ports of all running tasks in `taken`, and we do
-//! not choose those as new ports.
+//! Only the kernel knows which ports are free, so we test a port by binding it. We must then release the port, so that the task's program
+//! can bind it. Until the program does so, the port looks free although it is assigned. The caller therefore passes the ports of all
+//! running tasks in `taken`, and we never choose one of them as a new port.
 
 use crate::model::service::PortSpec;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to try to get a public port, and the pause between two tries.
+/// How long to keep trying to bind a public port, and the pause between two tries.
 const PUBLIC_WITHIN: Duration = Duration::from_secs(1);
 const PUBLIC_AGAIN: Duration = Duration::from_millis(20);
 /// How many new ports to try.
@@ -40,11 +40,12 @@ impl Bound {
     }
 }
 
-/// Maps each declared port to a port of the node, at the address that `address` returns. A public port stays the same. Any other port keeps
-/// its mapping from `before` if that port is still free, and otherwise gets any free port.
+/// Maps each port that the service declares to a port of the node. `address` returns the IP address to bind for a port. If the declaration
+/// sets a public port, that port is used. Otherwise the task keeps the port that it had in its previous run (`before`) if that port is
+/// still free, or else gets any free port.
 ///
 /// # Errors
-/// A public port is taken, or no port is free. The text is for people.
+/// A public port is taken, or no port is free. The message is meant for the user.
 pub fn assign(
     wanted: &[PortSpec],
     address: impl Fn(&PortSpec) -> IpAddr,
@@ -59,8 +60,8 @@ pub fn assign(
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(format!("port {public} is in use on this node")),
-                // For example, we may not bind this port, but the task's program may. If the program fails too, it reports the error
-                // itself.
+                // Ignore other errors. For example, the runner may lack the permission to bind this port while the task's program has it.
+                // If the program cannot bind the port either, the program reports the error.
                 Err(_) => {}
                 Ok(bound) => sockets.push(bound),
             }
@@ -89,8 +90,8 @@ pub fn assign(
     Ok(ports)
 }
 
-/// Binds a public port, and retries for a moment if it is in use. `discod links` may still have the port open, because the service had no
-/// task on this node until now.
+/// Binds a public port, and retries for a moment if it is in use. While the service has no task on this node, the process `discod links`
+/// listens on the port, and it may not have closed the port yet.
 fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     let end = Instant::now() + PUBLIC_WITHIN;
     loop {
@@ -101,7 +102,8 @@ fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     }
 }
 
-/// The address to bind: the node's own, or all addresses if no local interface has the address that other nodes use for this node.
+/// Returns the IP address to bind. `host` is the name or address at which other nodes reach this node. If a local interface has that
+/// address, returns it. Otherwise returns the wildcard address.
 pub fn own_address(host: &str) -> IpAddr {
     let all = IpAddr::from(Ipv4Addr::UNSPECIFIED);
     let ip = match host.trim_matches(['[', ']']).parse() {
@@ -111,21 +113,23 @@ pub fn own_address(host: &str) -> IpAddr {
     if UdpSocket::bind((ip, 0)).is_ok() { ip } else { all }
 }
 
-/// Ports of the node that belong to a container. No program listens there: the kernel passes their connections on before it looks for a
-/// listener. So the runner keeps each port bound, and no other program can get it.
+/// The ports of the node that are forwarded to a container. No program listens on these ports, because the kernel forwards their
+/// connections before it looks for a listener. The ports would therefore look free, so the runner keeps them bound to prevent other
+/// programs from taking them.
 #[derive(Debug, Default)]
 pub struct Reserved {
     _sockets: Vec<OwnedFd>,
 }
 
 impl Reserved {
-    /// Leaves out a port that another program has taken meanwhile.
+    /// Binds the ports. Skips any port that another program has already taken.
     pub fn new(ports: impl Iterator<Item = (SocketAddr, bool)>) -> Reserved {
         Reserved { _sockets: ports.filter_map(|(address, udp)| bind(address, udp).ok()).collect() }
     }
 }
 
-/// Unlike std's listener, this does not set SO_REUSEADDR. With this option, another program could bind the port too.
+/// Binds a port. Unlike std's listener, this function does not set SO_REUSEADDR, because with that option another program could bind the
+/// port too.
 fn bind(address: SocketAddr, udp: bool) -> io::Result<OwnedFd> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let kind = if udp { SocketType::DGRAM } else { SocketType::STREAM };

@@ -1,6 +1,7 @@
-//! Connects to a task from inside its network, for checks by TCP and HTTP and for `disco forward`.
+//! Connects to a task from inside its network, for TCP and HTTP health checks and for `disco forward`.
 //!
-//! This needs no further process: a socket belongs to the network namespace in which it was made, wherever it is used.
+//! No helper process is needed. A socket stays in the network namespace in which it was created, even if a thread in another namespace uses
+//! it.
 
 use super::{exec::Beside, listening, ports::own_address, record::TaskFile};
 use crate::{drivers::helpers, model::health::HttpCheck};
@@ -19,15 +20,15 @@ use std::{
     time::Duration,
 };
 
-/// How much of an answer is read: its first line must be in there.
+/// How many bytes of an HTTP response are read. The status line must fit into them.
 const ANSWER_BYTES: usize = 256;
 
-/// Whether the task accepts a connection. `None`: the runner's program is being replaced.
+/// Checks whether the task accepts a connection. Returns `None` if the check was cancelled because the runner's program is being replaced.
 pub(super) async fn tcp(beside: Beside, port: u16, patience: Duration) -> Option<Result<(), String>> {
     within(patience, beside, port, async |_, _| Ok(())).await
 }
 
-/// A connection to a port of the task. `None`: the runner's program is being replaced.
+/// Opens a connection to a port of the task. Returns `None` if the attempt was cancelled because the runner's program is being replaced.
 pub(super) async fn connection(beside: Beside, port: u16, patience: Duration) -> Option<Result<TcpStream, String>> {
     let keep = async |stream: Async<TcpStream>, _| stream.into_inner().map_err(|error| error.to_string());
     within(patience, beside, port, keep).await
@@ -53,7 +54,7 @@ pub(super) async fn http(beside: Beside, request: &HttpCheck, patience: Duration
 }
 
 /// # Errors
-/// The first line of the answer, for people.
+/// The status is missing or not from 200 to 399. The error contains the first line of the response, which is shown to the user.
 fn judge(answer: &[u8]) -> Result<(), String> {
     let line = answer.split(|byte| *byte == b'\n').next().unwrap_or_default();
     // RFC 9112, section 4: HTTP-version SP status-code SP [ reason-phrase ].
@@ -102,7 +103,8 @@ fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         let flags = SocketFlags::CLOEXEC | SocketFlags::NONBLOCK;
         socket_with(family(ip), SocketType::STREAM, flags, Some(ipproto::TCP)).map_err(io::Error::from)
     };
-    // The relay accepts connections even if the container does not.
+    // On a node without root, a relay process forwards connections to the container. The relay accepts connections even if the container is
+    // not listening, so first check that the container listens on the port.
     if task.is_relayed() && !(task.ports.contains_key(&port) && listening::ports_of(task.pid)?.contains(&port)) {
         return Err(io::Error::new(
             ErrorKind::ConnectionRefused,
@@ -116,7 +118,7 @@ fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
     }
     let first = task.process().hold()?.ok_or_else(|| io::Error::new(ErrorKind::NotFound, "the task has ended"))?;
     let inside = || {
-        // Only this thread moves, and it ends at once.
+        // Only this temporary thread enters the task's network namespace, and the thread ends after it has created the socket.
         move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::NETWORK)?;
         socket(Ipv4Addr::LOCALHOST.into())
     };

@@ -1,5 +1,5 @@
-//! The files of a task: `<number>/task` is its record, `<number>/out` the pipe that it writes to, and `<number>/healthy` exists once a
-//! health check has passed.
+//! The files that the runner keeps for each task. `<number>/task` is the task's record. `<number>/out` is the pipe to which the task writes
+//! its output. `<number>/healthy` exists once a health check has passed.
 //!
 //! The runner writes the record before the program runs, and again when the task has ended. So after a crash, the records name every task
 //! that may still run.
@@ -27,7 +27,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A record longer than this was not written by us.
+/// The size limit for reading a record. The runner never writes a longer one.
 const RECORD_BYTES_MAX: u64 = 4 * limits::SERVICE_SPEC_BYTES_MAX as u64;
 
 /// The name of the file that exists once a health check has passed.
@@ -36,7 +36,8 @@ const PASSED: &str = "healthy";
 /// The file `task`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskFile {
-    /// The node that wrote this record. A node that finds records of another node in a copied data dir must not end that node's tasks.
+    /// The node that wrote this record. If a data dir is copied, a second node can find these records. This field lets the second node
+    /// recognize that the tasks are not its own, so that it does not end them.
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
@@ -71,7 +72,8 @@ pub struct TaskFile {
     /// `None`: the task is not a container with a network of its own.
     #[n(12)]
     pub network: Option<TaskNetwork>,
-    /// The task was asked to stop. A new runner must not ask it again, but must kill it in time.
+    /// Set if the task was asked to stop. If the runner restarts, it must not send the stop signal again, but must still kill the task at
+    /// the deadline.
     #[n(13)]
     pub stopping: Option<Stopping>,
 }
@@ -92,7 +94,7 @@ pub struct TaskNetwork {
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Stopping {
-    /// The signal that the task got; 0: none yet, because it still has callers.
+    /// The signal that was sent to the task. 0: no signal was sent yet, because the task still has open connections from clients.
     #[n(0)]
     pub signal: i32,
     /// When to kill what is left of the task, in milliseconds on the clock CLOCK_MONOTONIC.
@@ -118,7 +120,8 @@ impl TaskFile {
         }
     }
 
-    /// Whether it is a container on a node without root. The node reaches its network only through a relay, at the ports of the node.
+    /// Whether the task is a container with its own network on a node without root. The node cannot reach that network directly. Instead, a
+    /// relay forwards connections from ports of the node to the container.
     pub fn is_relayed(&self) -> bool {
         self.network.is_none() && self.order.spec.container.as_ref().is_some_and(|container| !container.host_network)
     }
@@ -171,15 +174,15 @@ impl Tasks {
         }
     }
 
-    /// Writes a task's record. When this returns, the record's bytes are on the disk, but its folder entries may not be. Only a power cut
-    /// can lose these entries, and a power cut ends the task too. Waiting for the disk takes most of the time of a start, so we wait once
-    /// instead of three times.
+    /// Writes a task's record. This function syncs the record's content to the disk, but not the directory entries that lead to it.
+    /// Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because only a
+    /// power cut can lose the entries, and a power cut also ends the task.
     pub fn write(&self, task: &TaskFile) -> io::Result<()> {
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
 
-    /// Records that a task was asked to stop or has ended, without waiting for the disk. If the end is lost, the task counts as ended for
-    /// an unknown reason.
+    /// Records that a task was asked to stop or has ended, without waiting for the disk. If a power cut loses this update, the task is
+    /// later reported as ended for an unknown reason.
     pub fn update(&self, task: &TaskFile) -> io::Result<()> {
         process::replace_unsynced(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
@@ -192,8 +195,8 @@ impl Tasks {
         read(&self.folder(number).join("task"))
     }
 
-    /// All tasks on disk, in order, without those whose records cannot be read now. Moves a folder aside if its record is damaged or
-    /// belongs to another task or node.
+    /// Returns the records of all tasks, ordered by task number. Skips records that cannot be read at the moment. If a record is damaged or
+    /// belongs to another task or node, renames its folder to `<number>.odd`.
     ///
     /// # Errors
     /// The folder cannot be listed.
@@ -214,8 +217,8 @@ impl Tasks {
                 Err(error) if matches!(error.kind(), ErrorKind::InvalidData | ErrorKind::InvalidInput) => {
                     found.odd.push(self.set_aside(number, &format!("cannot be read: {error}")))
                 }
-                // This error may be temporary, for example if no file descriptor is free. So keep the record: the task may still run, and
-                // without its record, the next runner would start a second copy with the same volumes.
+                // This error may be temporary, for example if no file descriptor is free. Keep the record, because the task may still be
+                // running. Without the record, the next runner would start a second copy with the same volumes.
                 Err(error) => found.odd.push(format!("the record of task {} cannot be read now: {error}", number.0)),
             }
         }
@@ -233,7 +236,8 @@ impl Tasks {
     }
 
     /// Records whether a health check has passed since the task started, so that the next runner can report the task as healthy without
-    /// waiting for a check. This is a file of its own, because the code that watches the task may write the record at the same time.
+    /// waiting for a check. The flag is a separate file and not a field of the record, because the code that watches the task may write the
+    /// record at the same time.
     pub fn set_passed(&self, number: TaskNumber, passed: bool) -> io::Result<()> {
         let file = self.folder(number).join(PASSED);
         match if passed { fs::write(file, []) } else { fs::remove_file(file) } {
@@ -261,7 +265,7 @@ impl Tasks {
     }
 }
 
-/// All readable records in a folder `tasks`; none if the folder does not exist.
+/// Returns the readable records of all tasks in `folder`. The list is empty if the folder does not exist.
 ///
 /// # Errors
 /// The folder cannot be listed.
@@ -295,7 +299,7 @@ mod tests {
         let tasks = Tasks::open(folder.path().to_owned(), None).expect("the disk works");
         let record = |number| tasks.make_folder(TaskNumber(number)).expect("the disk works").join("task");
         fs::write(record(1), "damaged").expect("the disk works");
-        // Opening a link to itself fails, but says nothing about the record.
+        // Opening a symlink that points to itself fails, but this kind of error does not show that the record is damaged.
         std::os::unix::fs::symlink("task", record(2)).expect("the disk works");
         let found = tasks.list().expect("it can be listed");
         assert_eq!((found.tasks.len(), found.odd.len()), (0, 2), "{:?}", found.odd);

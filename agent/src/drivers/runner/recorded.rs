@@ -1,4 +1,4 @@
-//! Ends the tasks of a node whose daemon is gone, from their records.
+//! Ends the tasks of a node after its daemon has exited. The tasks are found through their records on disk.
 
 use super::{cgroup, container, record, sweep};
 use crate::drivers::{
@@ -13,18 +13,19 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The name of the file with the runner's process id, in the folder with the records. Only a runner that the daemon started has this file.
+/// The name of the file with the runner's process id, in the folder with the records. The file exists only if the daemon, and not the
+/// service manager, started the runner.
 pub const RUNNER_PID: &str = "runner.pid";
 /// How long a runner without tasks may take to end.
 const RUNNER_ENDS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Ends all tasks recorded in a folder, and then their runner: sends each task's stop signal, waits at most `patience`, and kills the
-/// rest. When this function returns, none of these processes runs, and the node has no control groups any more. The daemon must have
-/// ended before the call. The function blocks the calling thread.
+/// Ends all tasks recorded in a folder, and then their runner. Sends each task its stop signal, waits at most `patience`, and then kills
+/// the processes that still run. When this function returns, none of these processes runs, and the node has no control groups any more. The
+/// daemon must have ended before the call. The function blocks the calling thread.
 ///
 /// # Errors
-/// This process may not signal a task's process, or a process stays even after SIGKILL.
+/// This process lacks the permission to signal a task's process, or a process still runs after SIGKILL.
 pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     let tasks = record::all_in(folder)?;
     let leaf = |task: &record::TaskFile| task.cgroup.clone().map(PathBuf::from);
@@ -33,7 +34,8 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
     let running = tasks.into_iter().filter(|task| task.exit.is_none());
     let ending = running.map(Ending::begin).collect::<io::Result<Vec<_>>>()?;
     let deadline = Instant::now() + patience;
-    // Call `runs` for all of them each time, because it also kills processes that ignore the signal.
+    // Use `count` and not `any`, so that `runs` is called for every task. `runs` has a side effect: it kills a container's first process if
+    // that process ignores the signal.
     while Instant::now() < deadline && ending.iter().filter(|task| task.runs()).count() > 0 {
         thread::sleep(LOOK_AGAIN);
     }
@@ -60,14 +62,16 @@ pub fn end_recorded(folder: &Path, patience: Duration) -> io::Result<()> {
 /// A task that was asked to end.
 struct Ending {
     task: record::TaskFile,
-    /// As long as we hold the task's first process, its process id cannot become the id of another session.
+    /// A handle to the task's first process. The task's session has the id of that process. As long as the process runs, no other session
+    /// can get this id.
     first: Option<ProcessHandle>,
-    /// The task's first process is also the first one of a container, and ignores the stop signal.
+    /// Whether the task is a container whose first process ignores the stop signal.
     ignores: bool,
 }
 
 impl Ending {
-    /// As with Docker, only the first process of a container gets the signal. If it ignores the signal, the others get it.
+    /// Sends the stop signal to the task's processes. In a container, only the first process gets the signal, as with Docker. But if that
+    /// process ignores the signal, the container's other processes get it instead.
     fn begin(task: record::TaskFile) -> io::Result<Ending> {
         let first = task.process().hold()?;
         let signal = container::to_end(&task, i32::try_from(task.order.spec.stop_signal).unwrap_or(SIGTERM));
@@ -84,7 +88,8 @@ impl Ending {
         self.first.as_ref().is_some_and(|first| !first.wait(Duration::ZERO).unwrap_or(true))
     }
 
-    /// Whether a process of the task still runs. Kills the first process of a container if it ignores the stop signal and is alone.
+    /// Whether a process of the task still runs. Kills the first process of a container if it ignores the stop signal and no other process
+    /// is left.
     fn runs(&self) -> bool {
         let runs = self.first_runs();
         let Ok(left) = sweep::living(&self.task, false) else { return runs };

@@ -1,14 +1,15 @@
-//! Replaces the runner's program while tasks run: the process becomes another program (execve(2)).
+//! Replaces the runner's program with execve(2) while the tasks keep running. This is called a renewal.
 //!
-//! The process keeps its id. So it stays the parent of its tasks, and learns their exit codes. The new program finds the tasks in their
-//! records, as after a crash, and starts a new mover. It inherits the lock, the socket to which daemons connect, and the connection of the
-//! process that asked for the renewal. It also inherits the tasks' pipes, because a pipe's content would otherwise be lost if its task
-//! ended meanwhile. Finally, it inherits the old mover's socket, so that this mover works until the new program has found the tasks. The
-//! new program answers the process that asked. If the new program does not answer in time, the kernel ends it, and the next runner runs the
-//! program that the service manager or the daemon starts.
+//! The process keeps its id, so it stays the parent of its tasks and still gets their exit codes. The new program finds the tasks in their
+//! records, as it would after a crash, and starts a new mover. It inherits the runner's lock file, the socket to which daemons connect, and
+//! the connection of the process that requested the renewal. It also inherits the tasks' output pipes. Otherwise the unread output in a
+//! pipe would be lost if its task ended during the renewal. Finally, it inherits the old mover's socket, which keeps the old mover running
+//! until the new program has found the tasks. The new program then answers the process that requested the renewal. If the new program does
+//! not answer in time, an alarm signal kills the runner. The service manager or the daemon then starts a new runner, with the program that
+//! it normally uses.
 //!
-//! The runner's program can do everything that the runner may do. So only a process with the same rights may choose it: on installed
-//! machines only root, and not the daemon.
+//! The new program gets all privileges of the runner. So only a process that already has these privileges may request a renewal. On a
+//! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
 
 use super::{
     output::Output,
@@ -36,9 +37,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// What `discod runner --check` prints. A program that prints something else takes over in another way, or not at all.
+/// The output of `discod runner --check`. It names the version of the renewal protocol. A program that prints anything else uses another
+/// version of the protocol, or does not support renewal.
 pub const FORM: &str = "renewal 1\n";
-/// The argument that a renewed runner gets, before the numbers of its descriptors.
+/// The command-line option that the new program gets. Its value lists the numbers of the inherited file descriptors.
 pub const ARGUMENT: &str = "--renewed";
 /// How long the new program may take until it has found all tasks.
 const ANSWERS_WITHIN_S: u32 = 20;
@@ -56,7 +58,7 @@ pub struct Wish {
 
 impl Wish {
     /// # Errors
-    /// The caller may not choose the runner's program, or the program does not run on this machine. The text is for people.
+    /// The caller may not choose the runner's program, or the program does not run on this machine. The message is meant for the user.
     pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<Wish, String> {
         let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(|error| error.to_string())?.uid.as_raw();
         if ![0, syscall::effective_uid()].contains(&caller) {
@@ -77,7 +79,7 @@ impl Wish {
         wire::send(&mut &*self.asker, &Renewal::Refused(why.to_string())).await
     }
 
-    /// Becomes the program. If this returns, nothing has changed.
+    /// Executes the new program in this process. Returns only if that fails, and then nothing has changed.
     pub async fn carry_out(&self, lock: &File, listener: &Async<UnixListener>, output: &Output) -> io::Error {
         let settled = async {
             let pause = watch::pause_reaping().await;
@@ -97,7 +99,7 @@ impl Wish {
         self.execute(lock, listener, &output.descriptors()).unwrap_or_else(|error| error)
     }
 
-    /// `Ok` contains the error of execve(2).
+    /// Returns only on failure. `Ok` contains the error of execve(2), and `Err` means that a descriptor could not be duplicated.
     fn execute(&self, lock: &File, listener: &Async<UnixListener>, output: &[OwnedFd]) -> io::Result<io::Error> {
         let first = [lock.as_fd(), listener.as_fd(), self.asker.as_fd()];
         // Unlike the originals, the duplicates stay open over execve(2).
@@ -121,18 +123,20 @@ fn own_arguments() -> Vec<OsString> {
     arguments
 }
 
-/// What the program before this one has passed on.
+/// The file descriptors that this program has inherited from the runner's previous program.
 #[derive(Debug)]
 pub struct Inherited {
     pub(super) lock: File,
     pub(super) listener: UnixListener,
     pub(super) asker: UnixStream,
-    /// See [`Output::descriptors`]. Keep them until this program has opened the pipes and started a mover.
+    /// The tasks' pipes and the old mover's socket (see [`Output::descriptors`]). Keep them open until this program has opened the pipes
+    /// and started a mover.
     pub(super) output: Vec<OwnedFd>,
 }
 
 impl Inherited {
-    /// `numbers`: the value of [`ARGUMENT`]. `None`: these are not the numbers of open descriptors. Call it once.
+    /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option [`ARGUMENT`].
+    /// Returns `None` if these are not the numbers of open descriptors.
     pub fn take(numbers: &str) -> Option<Inherited> {
         let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);
         let mut taken = numbers.split(',').map(take).collect::<Option<Vec<OwnedFd>>>()?.into_iter();

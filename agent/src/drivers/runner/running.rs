@@ -15,7 +15,8 @@ pub(super) struct Running {
     pub pid: u32,
     pub cgroup: Option<String>,
     pub stop: Sender<StopWish>,
-    /// The program starts when this gets a message.
+    /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program starts only
+    /// then.
     pub linked: Sender<()>,
     /// `None`: the task has no health check.
     pub checks: Option<Checks>,
@@ -27,7 +28,7 @@ pub(super) struct Running {
     is_paused: bool,
     /// The task is paused because one of its volumes is being copied.
     is_copied: bool,
-    /// A program has run in the environment of the task.
+    /// Whether `disco exec` or `disco run` has asked to run a program in the task's environment.
     pub used: bool,
     /// The task's program has begun. Before that, a container still has the node's root file system.
     pub has_begun: bool,
@@ -55,7 +56,8 @@ impl Running {
         }
     }
 
-    /// `ready`: whether the task counts as running at once if it has no health check.
+    /// Builds the event that reports the task as up. If the task has no health check, `ready` decides whether the event marks the task as
+    /// ready.
     pub fn up(&self, ready: bool) -> TaskEvent {
         let ready = self.has_begun && self.checks.as_ref().map_or(ready, |checks| checks.passed);
         TaskEvent::Up { pid: self.pid, ports: self.ports.clone(), ready, limits: self.checks.as_ref().map(Checks::limits) }
@@ -65,21 +67,23 @@ impl Running {
         self.checks.iter_mut().for_each(Checks::go_on);
     }
 
-    /// If the channel is full, several requests to stop this task are waiting already, so this one is ignored.
+    /// Asks the task to stop. If the channel is full, the request is dropped, because several stop requests are already waiting.
     pub fn stop(&mut self, wish: StopWish) {
         self.checks.iter_mut().for_each(Checks::rest);
         let _ = self.stop.try_send(wish);
-        // A task whose links are not open yet can end only after its program has begun.
+        // The task may still be waiting for its links to open. The stop request is handled only after the program has started, so let the
+        // program start now.
         self.let_run();
     }
 
-    /// The task's links are open.
+    /// Lets the task's program start. Normally called when the task's links are open.
     pub fn let_run(&self) {
-        // If the channel is full or closed, the program has been told already.
+        // If the channel is full or closed, the message was already sent or is no longer needed.
         let _ = self.linked.try_send(());
     }
 
-    /// Carries out the daemon's call. A task that is being copied continues when its copy is ready.
+    /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes is being copied, the task stays paused
+    /// until the copy is ready.
     pub async fn pause(&mut self, number: TaskNumber, on: bool) {
         self.is_paused = on;
         if !self.is_copied {
@@ -87,9 +91,10 @@ impl Running {
         }
     }
 
-    /// Runs on a helper thread: the kernel must visit every process of the task, and a task may have very many.
+    /// Pauses or resumes the task's processes on a helper thread. This can be slow, because the kernel must visit every process of the
+    /// task, and a task may have very many.
     async fn freeze(&mut self, number: TaskNumber, on: bool) -> bool {
-        // A paused task cannot answer.
+        // Suspend the health checks, because a paused task cannot answer them.
         if on {
             self.checks.iter_mut().for_each(Checks::rest);
         }
@@ -105,8 +110,8 @@ impl Running {
     }
 }
 
-/// Pauses the tasks that use this volume, or lets them continue. Returns whether all of them were paused. On resuming, the result is false
-/// if a task started after the pause began.
+/// Pauses (`on`) or resumes the tasks that use this volume, so that the volume can be copied. Returns whether all of them were paused. On
+/// resuming, the result is false if a task started after the pause began, because that task was never paused.
 pub(super) async fn hold(tasks: &mut BTreeMap<TaskNumber, Running>, volume: u64, on: bool) -> bool {
     let mut all_paused = true;
     for (number, task) in tasks.iter_mut().filter(|(_, task)| task.volumes.contains(&volume)) {

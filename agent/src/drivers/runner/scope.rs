@@ -16,12 +16,12 @@ const UNIT: &str = "disco-tasks.scope";
 #[derive(Debug)]
 pub struct Scope {
     folder: PathBuf,
-    /// Whether the service manager has failed to make the scope. The tasks then run without control groups.
+    /// Whether the service manager has failed to create the scope. The tasks then run without control groups.
     refused: AtomicBool,
 }
 
 impl Scope {
-    /// `None`: there are no control groups (v2) here.
+    /// Returns `None` if this machine has no control groups (v2).
     pub fn find() -> Option<Scope> {
         let own = cgroup::own()?;
         Some(Scope { folder: own.parent()?.join(UNIT), refused: AtomicBool::new(false) })
@@ -44,8 +44,8 @@ impl Scope {
         log::warn!("the service manager does not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
     }
 
-    /// The beginning of a command that makes the scope and runs a program in it as this user. The program replaces `systemd-run` in the
-    /// same process, so the process id stays the same.
+    /// Returns a `systemd-run` command that creates the scope and runs a program in it as the user `uid`. The caller appends the program
+    /// and its arguments. The program replaces `systemd-run` in the same process, so the process id stays the same.
     pub fn starter(&self, uid: u32, gid: u32) -> Command {
         let mut command = Command::new("systemd-run");
         command.args(["--quiet", "--scope", "--collect", "--unit", UNIT, "--slice", "system.slice"]);

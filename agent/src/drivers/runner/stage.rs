@@ -1,5 +1,5 @@
-//! What every task gets before it has a process: a folder, a pipe for its output and a control group. It is the same for programs of the
-//! node and for containers.
+//! Prepares what every task needs before its process is forked: a folder, a pipe for its output and a control group. These steps are the
+//! same for containers and for programs that run directly on the node.
 
 use super::{
     cgroup::{self, Cgroups},
@@ -35,7 +35,7 @@ pub struct Means {
     pub tasks: Tasks,
     pub cgroups: Option<Arc<Cgroups>>,
     pub users: Arc<Users>,
-    /// Folders that belong to Disco itself. Containers cannot get them.
+    /// Folders that belong to Disco itself. Containers may not mount them.
     pub own: Arc<Vec<PathBuf>>,
     pub lease: Arc<NodeLease>,
 }
@@ -63,7 +63,7 @@ pub struct Started {
     pub reserved: Reserved,
 }
 
-/// A task that has everything but a process.
+/// The resources that were prepared for a task before its process is forked.
 pub struct Stage {
     pub folder: PathBuf,
     pub output: OwnedFd,
@@ -120,7 +120,8 @@ impl Stage {
         Ok(child)
     }
 
-    /// Starts a process of Disco that helps the task and is not a part of it. Its messages go to the task's log.
+    /// Forks one of Disco's helper processes for the task. The helper is outside the task's control group, but its output goes to the
+    /// task's log.
     pub fn fork_beside(&self, program: &Program) -> Result<HeldChild, String> {
         HeldChild::fork(program, [&self.null, &self.log, &self.log], None).map_err(|error| format!("cannot fork: {error}"))
     }
@@ -165,8 +166,8 @@ impl Stage {
     }
 }
 
-/// Forks the child into its cgroup. If the kernel refuses the cgroup, `cgroup` becomes `None`, and the child is forked without it. Such a
-/// refusal is an error on a node where cgroups can limit tasks (`can_limit`).
+/// Forks the child into its cgroup. If the kernel refuses the cgroup, `cgroup` becomes `None`, and the child is forked without it. But on a
+/// node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
 pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
@@ -182,9 +183,9 @@ pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, 
     Ok(child)
 }
 
-/// If memory runs out, the kernel must kill a greedy task before the daemon. But the service manager may protect the daemon with a negative
-/// score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So this function sets a task's negative score to 0. It
-/// keeps a positive score, with which the kernel kills the task earlier.
+/// If memory runs out, the kernel should kill a task before it kills the daemon. But the service manager may protect the daemon with a
+/// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So this function sets a task's negative score
+/// to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
 pub fn spare_nothing(pid: u32) {
     let path = format!("/proc/{pid}/oom_score_adj");
     let spared = fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));
@@ -208,10 +209,12 @@ fn without_cgroups(spec: &ServiceSpec) -> String {
     text
 }
 
-/// Programs of `disco exec` have this environment variable. It shows that they are not part of the task beside which they run.
+/// This environment variable is set for programs that `disco exec` starts. These programs run in a task's environment, and the variable
+/// shows that they are not processes of the task itself.
 pub const BESIDE: &str = "DISCO_EXEC=yes";
 
-/// The variables by which people and `sweep` recognize a task's processes. No other value may replace them.
+/// Returns the environment variables that identify a task's processes, both for administrators and for the module `sweep`. Variables from
+/// other sources must not override them.
 pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
     [
         ("DISCO_SERVICE", order.service.clone()),
@@ -222,7 +225,8 @@ pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] 
     ]
 }
 
-/// The variables that name the other end of each link, like `DB_HOST` and `DB_PORT`. `host`: the host of a link with this name and index.
+/// Returns the environment variables that tell the task where to reach each linked service, like `DB_HOST` and `DB_PORT`. `host` takes a
+/// link's name and index, and returns the value of its host variable.
 pub fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> Vec<(String, String)> {
     let mut variables = Vec::new();
     for (name, index) in order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..) {
@@ -232,7 +236,7 @@ pub fn link_variables(order: &TaskOrder, host: impl Fn(&str, u8) -> String) -> V
     variables
 }
 
-/// The reason why a task has no record.
+/// Formats the error message for a task whose record could not be written.
 pub fn unrecorded(error: io::Error) -> String {
     format!("cannot write its record: {error}")
 }

@@ -31,15 +31,16 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The command of a `disco run` task. It only waits, and the user's program runs beside it.
+/// The command of a task that `disco run` creates. The task only sleeps. The user's program is started separately in the task's
+/// environment, as with `disco exec`.
 const WAITING: [&str; 2] = ["sleep", "2147483647"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
-/// Starts a task's program. Blocks the thread while it waits for the disk, and until exec has succeeded or failed. If there is a second
-/// value, the program does not run yet: `Building::finish` starts it.
+/// Starts a task's program. Blocks the thread until the record is on the disk and exec has succeeded or failed. If the result contains a
+/// `Building`, the program does not run yet, and the caller starts it with `Building::finish`.
 ///
 /// # Errors
-/// The reason why the program does not run, as text for people. None of its processes is left then.
+/// The program could not be started. The error is a message for the user. No process of the task is left running.
 pub fn start(node: &NodeInfo, means: &Means, request: Request, taken: &BTreeSet<u16>) -> Result<(Started, Option<Building>), String> {
     let before = means.tasks.read(request.order.number).map_err(|error| format!("cannot read the record of its last run: {error}"))?;
     if let Some(before) = &before {
@@ -104,7 +105,7 @@ pub(super) fn resolve(command: &[String], environment: &BTreeMap<String, String>
         .ok_or_else(|| format!("`{name}` is in none of the {} folders of this node's PATH", path.split(':').count()))
 }
 
-/// A task gets only the variables that are set here. It inherits only PATH and LANG from the runner, and also HOME if the task has no user
+/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, and also HOME if the task has no user
 /// of its own.
 pub(super) fn environment(
     node: &NodeInfo,
@@ -146,7 +147,7 @@ pub(super) fn environment(
     variables
 }
 
-/// A program without limits and without a terminal.
+/// Builds a `Program` that has no resource limits and no terminal.
 pub(super) fn program(
     path: &Path,
     command: &[String],

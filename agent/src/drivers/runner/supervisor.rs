@@ -46,11 +46,12 @@ use std::{
 /// A runner that the daemon has started ends after this time without tasks, or at once if the daemon is gone too. The daemon starts a new
 /// runner for the next task.
 const IDLE: Duration = Duration::from_secs(10);
-/// A task of `disco run` ends if no program has been started in it within this time.
+/// `disco run` first creates a task and then starts the user's program in it. If no program is started within this time, the task is
+/// killed.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
-/// How long a request to replace the runner's program waits for image layers to be unpacked and containers to be built. After this time,
-/// the request is refused.
+/// How long a request to replace the runner's program may wait while image layers are being unpacked or containers are being built. After
+/// this time, the request is refused.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The daemon that is connected.
@@ -69,15 +70,16 @@ pub struct Supervisor {
     messages: Sender<Message>,
     daemon: Option<Daemon>,
     running: BTreeMap<TaskNumber, Running>,
-    /// The total number of programs that run beside tasks (`disco exec`), layers being unpacked, and containers being built.
+    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking of a layer, or the building of a
+    /// container.
     beside: usize,
-    /// Replacing this channel ends all programs beside tasks.
+    /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by replacing it with a new channel.
     beside_over: (Sender<()>, Receiver<()>),
     renewal: Option<Wish>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// The connected daemon and this runner's tasks belong to different nodes. So the runner ends as soon as its tasks have ended, and the
-    /// daemon starts a new runner.
+    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
+    /// ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
 }
@@ -250,7 +252,7 @@ impl Supervisor {
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
                 running.checks = checks;
-                // A task that is being stopped need not be healthy.
+                // Do not resume the health checks of a task that is being stopped.
                 if !is_stopping {
                     running.go_on_checking();
                 }
@@ -306,7 +308,7 @@ impl Supervisor {
         }
     }
 
-    /// Returns whether the call is carried out completely. Otherwise `Message::Built` follows.
+    /// Carries out a call, and returns whether it is complete. If it is not, `Message::Built` later reports its completion.
     async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
         match call {
             TaskCall::Start { order, restarts, secrets } => {
@@ -334,8 +336,8 @@ impl Supervisor {
         true
     }
 
-    /// Returns `true` if the start has succeeded or failed, and `false` if its container is still being built. The build continues in the
-    /// background, so that it does not delay other calls.
+    /// Starts a task. Returns `true` if the outcome is already known (success or failure), and `false` if the task's container is still
+    /// being built. The build continues in the background, so that it does not delay other calls.
     async fn start(&mut self, request: Request) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {
@@ -412,8 +414,8 @@ impl Supervisor {
         if single_of(&task.order.service).is_some() {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
-        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. A runner that runs as root does
-        // not do this: root must not change files in a folder that another user controls.
+        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. A runner that runs as root leaves
+        // these logs alone, because root must not change files in a folder that another user controls.
         let direct = if output.is_none() && *self.means.users == Users::Ours {
             Some(self.output.logs.join(task_logs::folder_name(&task.order)))
         } else {

@@ -1,8 +1,9 @@
 //! Finds and ends all processes of a task.
 //!
-//! The task's cgroup lists all its processes. Without a cgroup we search /proc for three kinds of processes. The first are processes in the
-//! task's session, as long as the session's id cannot have been reused. The second are processes with the two environment variables that
-//! every task gets and its descendants inherit. The third are processes in the task's container.
+//! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for three kinds of processes. The first kind is
+//! in the task's session. We rely on the session id only while it cannot have been reused. The second kind has the task's values of
+//! `DISCO_TASK` and `DISCO_NODE`, two environment variables that all descendants of the task inherit. The third kind runs in the task's
+//! container.
 
 use super::{cgroup, record::TaskFile, stage::BESIDE};
 use crate::drivers::{
@@ -25,8 +26,9 @@ const ENVIRONMENT_BYTES_MAX: u64 = 2 << 20;
 /// If a search finds no process, search once more after this pause.
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
-/// Kills all remaining processes of a task and waits until they are gone. `leader_held`: the task's first process is alive or not reaped
-/// yet, so its process id cannot be the id of another session. This function blocks the calling thread.
+/// Kills all remaining processes of a task and waits until they are gone. Set `leader_held` if the task's first process is alive or not
+/// reaped yet. The task's session and process group have the id of that process, so this id then cannot have been reused. This function
+/// blocks the calling thread.
 ///
 /// # Errors
 /// None of the remaining processes can be killed (for example, for lack of permission), or some still run after SIGKILL.
@@ -60,8 +62,8 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
 }
 
-/// Kills what is left of the task's last run, before the task starts again: two copies would write to the same files. If the first
-/// process has ended and the cgroup is empty, this function does not search further. It blocks the calling thread.
+/// Kills what is left of the task's last run, before the task starts again. Otherwise two copies would write to the same files. If the
+/// first process has ended and the cgroup is empty, this function does not search further. It blocks the calling thread.
 ///
 /// # Errors
 /// As [`sweep`].
@@ -114,8 +116,8 @@ fn kill(pid: u32, started: u64) -> io::Result<()> {
 /// Finds the task's living processes in /proc, without a cgroup. Returns them with their start times.
 fn strays(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     let marks = [format!("DISCO_TASK={}", task.id()), format!("DISCO_NODE={}", task.node)];
-    // A runner that is not root cannot read the environments of a container's processes, because they may belong to other users. But the
-    // container has a PID namespace of its own.
+    // A runner that is not root cannot read the environments of a container's processes, because they may belong to other users. So
+    // recognize these processes by the container's PID namespace instead.
     let namespace_of = |pid: u32| fs::read_link(format!("/proc/{pid}/ns/pid")).ok();
     let is_first = leader_held || syscall::process_started(task.pid) == Some(task.started);
     let own = namespace_of(std::process::id());
@@ -136,7 +138,7 @@ fn is_marked(pid: u32, marks: &[String; 2]) -> bool {
 /// Whether the environment of a process has all these variables.
 fn carries(pid: u32, variables: &[&str]) -> bool {
     let mut environment = Vec::new();
-    // A process can make its environment look very long (PR_SET_MM in prctl(2)).
+    // Limit the read, because a process can make its environment look very long (PR_SET_MM in prctl(2)).
     let file = File::open(format!("/proc/{pid}/environ"));
     if file.and_then(|file| file.take(ENVIRONMENT_BYTES_MAX).read_to_end(&mut environment)).is_err() {
         return false;

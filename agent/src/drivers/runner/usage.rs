@@ -1,7 +1,7 @@
 //! How much memory and processor time the running tasks use. This is for `disco top`.
 //!
-//! A task's control group counts both. Without a group, or without its memory controller, we add up the values of the task's processes.
-//! This sum lacks the processor time of processes that have already ended.
+//! Normally we read both values from the task's control group. If the task has no group, or the group does not report a value, we add up
+//! the values of the task's processes instead. This sum does not include the processor time of processes that have already ended.
 
 use super::{
     record::TaskFile,

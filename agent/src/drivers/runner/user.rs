@@ -12,20 +12,20 @@ use std::{fs, io, ops::RangeInclusive};
 /// Which users a node's tasks run as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Users {
-    /// Tasks run as the user of this process. If that user is root, a service can choose another one with `user` in its declaration.
+    /// Tasks run as the user of this process. If that user is root, a service can choose another user with `user` in its declaration.
     Ours,
     /// The tasks of each service have a user of their own, so that they can neither read nor disturb the daemon or other services.
     OnePerService {
-        /// The daemon's user, which tasks never get.
+        /// The daemon's user. Tasks never run as this user.
         daemon: User,
     },
 }
 
 impl Users {
-    /// `None`: the user of this process.
+    /// Returns the user that the task must run as. `None` means the user of this process.
     ///
     /// # Errors
-    /// The task may not run as the user that its service names, or there is no such user. The text is for people.
+    /// The task may not run as the user that its service names, or there is no such user. The message is meant for the user.
     pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, String> {
         let named = order.spec.user.as_deref().map(find).transpose()?;
         let Users::OnePerService { daemon } = self else { return Ok(named) };
@@ -43,7 +43,8 @@ impl Users {
                 None => Ok(Some(user)),
             },
             None => match order.user {
-                // The daemon chose this user id. It must not choose root or its own user.
+                // The daemon chose this user id. Check the range, so that the daemon cannot make a task run as root or as the daemon's own
+                // user.
                 Some(number) if !USER_NUMBERS.contains(&number) => Err(format!("{number} is not a valid number for the user of a service")),
                 Some(number) => Ok(Some(numbered(number))),
                 None => Ok(Some(numbered(USER_SHARED))),
@@ -52,9 +53,9 @@ impl Users {
     }
 }
 
-/// The user ids of people's accounts (login.defs(5)).
+/// The user ids of login accounts, as opposed to system accounts (login.defs(5)).
 const PEOPLE: RangeInclusive<u32> = 1_000..=59_999;
-/// Groups whose members can become root without a password, or read and write what only root may.
+/// Groups whose members can become root without a password, or can access data that is reserved for root.
 const POWERFUL: [&str; 11] = ["root", "sudo", "wheel", "admin", "docker", "podman", "lxd", "incus-admin", "disk", "shadow", "kmem"];
 
 /// A user that is not in /etc/passwd. Its name is its user id.
@@ -78,14 +79,15 @@ pub struct User {
 }
 
 impl User {
-    /// A group that lets this user become root.
+    /// Returns a group of this user that is listed in `POWERFUL`, if there is one.
     fn power(&self) -> Option<&str> {
         self.groups.iter().map(String::as_str).find(|group| POWERFUL.contains(group))
     }
 
-    /// The identity that a child must take on, if our effective uid is `own_uid`. Only root can switch to another user. Without root, tasks
-    /// run only as our own user ([`find`] refuses others), and each child inherits that user. In that case this returns `None`, because
-    /// setgroups(2) needs CAP_SETGID even to set the same groups again.
+    /// Returns the identity to which a child process must switch. `own_uid` is the effective uid of this process. Only root can switch to
+    /// another user. Without root, tasks run only as our own user ([`find`] refuses others), and each child inherits that user. In that
+    /// case this function returns `None`, and the child must not try to switch. The attempt would fail, because setgroups(2) needs
+    /// CAP_SETGID even to set the same groups again.
     pub fn to_become(&self, own_uid: u32) -> Option<Identity> {
         (own_uid == 0).then(|| self.identity.clone())
     }
@@ -94,7 +96,7 @@ impl User {
 /// Finds a user by name or uid.
 ///
 /// # Errors
-/// There is no such user, or this process may not become that user. The text is for people.
+/// There is no such user, or this process may not become that user. The message is meant for the user.
 pub fn find(wanted: &str) -> Result<User, String> {
     let unread = |path: &'static str| move |error: io::Error| format!("cannot read {path}: {error}");
     let users = fs::read_to_string("/etc/passwd").map_err(unread("/etc/passwd"))?;

@@ -1,10 +1,12 @@
 //! Uses a user namespace (user_namespaces(7)) to let an ordinary user handle files of many owners, which normally needs root.
 //!
-//! The files of an image belong to many users, and its programs change their user. Both need root. /etc/subuid and /etc/subgid give each
-//! ordinary user a range of additional ids that no other user has. In the namespace, our user has the id 0, and these ids are 1, 2 and so
-//! on. Outside of the namespace, our user has no more rights than before.
+//! The files of an image belong to many users, and the programs in an image may switch to another user. Normally only root can create such
+//! files or switch users. But /etc/subuid and /etc/subgid give each ordinary user a range of additional ids that no other user has. Inside
+//! the namespace, our user has the id 0, and the additional ids are mapped to 1, 2 and so on. Outside the namespace, our user has no more
+//! rights than before.
 //!
-//! Only the programs `newuidmap` and `newgidmap` may write such a table of ids (newuidmap(1)).
+//! This mapping is called the table of ids. An ordinary user can write it only through the programs `newuidmap` and `newgidmap`
+//! (newuidmap(1)).
 
 use super::user;
 use crate::drivers::syscall::{self, Apart, Fork, HeldChild, Program, Status, wait_for};
@@ -22,16 +24,18 @@ use std::{
 /// The flag of clone(2) with which a new process begins in a user namespace of its own.
 pub const NEW_USER: i32 = libc::CLONE_NEWUSER;
 
-/// The two files with ids, the options of usermod(8) that add ids, and the programs that write the tables.
+/// For user ids and for group ids: the file that lists the ranges, the option of usermod(8) that adds a range, and the program that writes
+/// the table.
 const USERS: Kind = Kind { file: "/etc/subuid", option: "--add-subuids", program: "newuidmap" };
 const GROUPS: Kind = Kind { file: "/etc/subgid", option: "--add-subgids", program: "newgidmap" };
 
 /// Images use ids up to 65534 (`nobody`), so fewer ids are not enough.
 const IDS_MIN: u32 = 65_535;
-/// Where to look for programs if PATH does not name them.
+/// Where to look for a program that is not found through PATH.
 const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
 
-/// Settings of the kernel that can forbid user namespaces: the value that forbids them, and one that allows them.
+/// Kernel settings that can forbid user namespaces. Each entry has the setting's name, the value that forbids namespaces, and a value that
+/// allows them.
 const SETTINGS: [(&str, &str, &str); 3] = [
     ("kernel.unprivileged_userns_clone", "0", "1"),
     ("user.max_user_namespaces", "0", "15000"),
@@ -59,7 +63,7 @@ pub struct Ids {
 
 impl Ids {
     /// # Errors
-    /// The user has too few ids, or a program is missing. The text names a command that helps.
+    /// The user has too few ids, or a program is missing. The message names a command that fixes the problem.
     pub fn find() -> Result<Ids, String> {
         let (uid, gid) = (syscall::effective_uid(), rustix::process::getegid().as_raw());
         let name = user::find(&uid.to_string()).map(|user| user.name).or_else(|_| env::var("USER")).unwrap_or_else(|_| uid.to_string());
@@ -73,8 +77,8 @@ impl Ids {
         Ok(Ids { tables: [table(USERS, uid)?, table(GROUPS, gid)?] })
     }
 
-    /// Gives the ids to the process `pid`, which is in a new user namespace. Call it before the process runs another program: execve(2)
-    /// takes away all rights of a process that has no id.
+    /// Writes the tables of ids for the process `pid`, which is in a new user namespace. Call this before the process runs another program,
+    /// because execve(2) drops all capabilities of a process whose user id is not mapped.
     pub fn give(&self, pid: u32) -> Result<(), String> {
         for (kind, program, table) in &self.tables {
             let output = Command::new(program).arg(pid.to_string()).args(table).output();
@@ -88,7 +92,7 @@ impl Ids {
     }
 }
 
-/// Finds the ids, and gives them to a process.
+/// Finds our user's id ranges, and maps them into the user namespace of the process `pid`.
 ///
 /// # Errors
 /// As [`Ids::find`] and [`Ids::give`].
@@ -131,7 +135,7 @@ fn lines(text: &str) -> impl Iterator<Item = (&str, Range)> {
     })
 }
 
-/// The first id that follows all ranges. useradd(8) begins with 100000, too.
+/// Returns the first id above all ranges in the file. The result is at least 100000, which is where useradd(8) begins to assign ranges.
 fn first_free(text: &str) -> u32 {
     lines(text).map(|(_, range)| range.first.saturating_add(range.count)).chain([100_000]).max().unwrap_or(100_000)
 }
@@ -152,7 +156,7 @@ fn find_program(name: &str) -> Option<PathBuf> {
     env::split_paths(&path).chain(FOLDERS.map(PathBuf::from)).map(|folder| folder.join(name)).find(|program| program.is_file())
 }
 
-/// The setting of the kernel that forbids user namespaces, and the command that allows them. `None`: no setting forbids them.
+/// If a kernel setting forbids user namespaces, returns an error message that names the setting and a command to change it.
 pub fn forbidden() -> Option<String> {
     forbidden_by(|setting| fs::read_to_string(format!("/proc/sys/{}", setting.replace('.', "/"))).ok())
 }

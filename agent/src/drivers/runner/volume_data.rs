@@ -48,7 +48,8 @@ pub(super) async fn serve(
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;
             }
             let status = copying::copy(runner, stream, path.into_os_string(), number, messages).await?;
-            // No answer is needed after a failure: the daemon notices that the connection ends early.
+            // `status` is set only if the copy process failed. The daemon needs no error reply, because it notices that the connection ends
+            // early.
             if let Some(status) = status {
                 log::warn!("the process that copies volumes has failed ({status:?})");
             }

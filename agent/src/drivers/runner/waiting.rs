@@ -1,4 +1,5 @@
-//! What a new task waits for before its program runs.
+//! Delays the program of a new task until the task's links (its connections to other services) are open. Also cleans up if the program
+//! could not be started.
 
 use super::{record::TaskFile, stage::Means};
 use crate::model::task::Exit;
@@ -6,8 +7,8 @@ use async_channel::Receiver;
 use futures_lite::FutureExt;
 use std::{path::Path, time::Duration};
 
-/// The process `discod links` opens the links of a new task within a fraction of a second. If that process is not running, the daemon
-/// starts it again.
+/// How long to wait for the links. The process `discod links` normally opens them within a fraction of a second. The limit is longer,
+/// because the daemon may have to restart that process first.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.
@@ -30,7 +31,8 @@ pub fn give_up(means: &Means, task: &mut TaskFile, why: &str) {
     if let (Some(cgroups), Some(leaf)) = (&means.cgroups, &task.cgroup) {
         let _ = cgroups.remove(Path::new(leaf));
     }
-    // If the daemon did not get the answer, it repeats its call, and gets the reason from the record.
+    // Store the reason in the record. If the daemon misses our answer, it repeats its start call, and the runner then answers from the
+    // record.
     (task.exit, task.failure) = (Some(Exit::Unknown), Some(why.to_owned()));
     if let Err(error) = means.tasks.update(task) {
         log::warn!("cannot record why task {} did not start: {error}", task.id());

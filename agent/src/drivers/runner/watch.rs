@@ -3,7 +3,8 @@
 //!
 //! A task is over when none of its processes is left, not when its first one has ended. For example, the shell of `sh -c "server; true"`
 //! ends at once when it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
-//! stop signal once, and then has time to end. In a container whose first process handles the signal, only that process gets it.
+//! stop signal once, and then has time to end. Containers are an exception: if the first process of a container handles the signal, only
+//! that process gets the signal.
 
 use super::{
     cgroup::{self, Cgroups},
@@ -43,8 +44,9 @@ const SWEEP_AGAIN: Duration = Duration::from_secs(5);
 /// longest one.
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
-/// The first process of a container is killed when this many searches in a row find no other process. One search is not enough, because a
-/// shell has no children for a moment between two commands.
+/// If the first process of a container does not handle the stop signal, we kill it after the container's other processes have ended. This
+/// many searches in a row must find no other process. One search is not enough, because a shell has no children for a moment between two
+/// commands.
 const ALONE_LOOKS: u32 = 2;
 /// The longest time to wait for an ended task's last output to reach its log. The task's end is reported after this wait.
 const LAST_WORDS: Duration = Duration::from_millis(500);
@@ -52,7 +54,8 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
-/// The value of `Stopping::signal` while the task is draining: it gets no signal until its callers are done.
+/// The value of `Stopping::signal` while the task is draining. A draining task gets no signal until its clients have closed their
+/// connections.
 const NO_SIGNAL_YET: i32 = 0;
 
 /// A request to end the task.
@@ -60,9 +63,9 @@ const NO_SIGNAL_YET: i32 = 0;
 pub(super) struct StopWish {
     pub signal: u32,
     pub timeout_ms: u64,
-    /// Why the runner ends the task by itself: the task has failed, whatever its exit code will be. `None`: the daemon asks for the end.
+    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`: this is an ordinary stop.
     pub failure: Option<String>,
-    /// See `TaskCall::Stop`.
+    /// Whether to wait, before sending the signal, until the task's clients have closed their connections. See `TaskCall::Stop`.
     pub drains: bool,
 }
 
@@ -75,7 +78,8 @@ pub(super) struct Watched {
     pub tasks: Tasks,
     pub cgroups: Option<Arc<Cgroups>>,
     pub wishes: Receiver<StopWish>,
-    /// The task is our child: its pid is not reused until we reap it. A task that another runner process has started is a child of init.
+    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. A task that an
+    /// earlier runner process started is a child of init instead.
     pub is_child: bool,
     /// `None`: the task was started by an older release and writes to its log by itself.
     pub output: Option<Moving>,
@@ -178,7 +182,7 @@ impl Watched {
                 Event::Wish(wish) => {
                     let signal = stop.ask(&wish);
                     stop.told_group = Some(signal);
-                    // The first process is alive or not reaped yet, so the number still belongs to this process group.
+                    // The first process is alive or not reaped yet, so its pid is still the id of the task's process group.
                     if let Err(error) = signal_group(self.task.pid, signal).await {
                         log::warn!("cannot signal task {}: {error}", self.task.id());
                     }
@@ -201,8 +205,8 @@ impl Watched {
         StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
     }
 
-    /// Waits until the task has no callers or the time is over. Then returns a stop request without `drains`, so that the signal is sent.
-    /// If another event ends the wait earlier, returns that event.
+    /// Waits until the task's clients have closed their connections or the timeout has expired. Then returns a stop request without
+    /// `drains`, so that the signal is sent. If another event ends the wait earlier, returns that event.
     async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopWish) -> Event {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
@@ -285,7 +289,8 @@ impl Watched {
         }
     }
 
-    /// Gives the other processes time to end. Sends the stop signal to those that did not get it with the first process's group.
+    /// After the first process has ended, gives the task's other processes time to end. Sends the stop signal to each process that has not
+    /// yet received it as a member of the first process's process group.
     async fn other_processes(&self, stop: &mut Stop) {
         let mut wish = self.declared_stop();
         let mut signalled = BTreeSet::new();
@@ -335,7 +340,8 @@ async fn search<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
     helpers::unblock(work).await
 }
 
-/// Runs on a helper thread: the kernel must visit every process of the group, and a task may have very many.
+/// Signals a process group on a helper thread. This can be slow, because the kernel must visit every process of the group, and a task may
+/// have very many.
 async fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     helpers::unblock(move || syscall::signal_group(leader, signal)).await
 }
@@ -351,7 +357,7 @@ async fn exit_of_other(process: &ProcessHandle) -> Option<Exit> {
     None
 }
 
-/// `None`: some processes of the task are left.
+/// Makes one attempt to kill the remaining processes, clean up and record the exit. Returns `None` if some processes of the task are left.
 fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &Tasks, cgroups: Option<&Cgroups>) -> Option<TaskEvent> {
     if let Err(error) = sweep(task, is_child) {
         log::error!("task {} has not ended yet: {error}", task.id());

@@ -1,4 +1,4 @@
-//! The messages between the daemon and its runner, over a Unix socket: four bytes with the length, then the message.
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by its length in four bytes.
 //!
 //! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
 //! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
@@ -32,7 +32,7 @@ pub struct NodeInfo {
     pub node: NodeId,
     #[n(1)]
     pub name: String,
-    /// The host name or address at which others reach this node.
+    /// The host name or address at which other machines reach this node.
     #[n(2)]
     pub host: String,
     /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
@@ -106,7 +106,7 @@ pub enum ExecInput {
 pub enum ExecOutput {
     #[n(0)]
     Started,
-    /// The reason why the program does not run, as text for people.
+    /// The reason why the program does not run, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
     #[n(2)]
@@ -163,8 +163,8 @@ pub enum Request {
         /// The number of bytes of layer data that follow this request.
         #[n(1)]
         bytes: u64,
-        /// The image's layers below this one; the lowest comes first. Folders that the layer does not describe get their owner and mode
-        /// from these lower layers.
+        /// The image's layers below this one; the lowest comes first. A layer may contain a file without an entry for the file's parent
+        /// folder. Such a folder gets its owner and mode from these lower layers.
         #[n(2)]
         below: Vec<Digest>,
     },
@@ -209,7 +209,8 @@ pub enum VolumeWork {
     /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
     #[n(2)]
     Fill,
-    /// Copy the volume, or fill it with a copy. `copies::message::ChildOrder` follows, and the answers are `FromChild`.
+    /// Copy the volume, or restore it from a copy. The daemon then sends a `copies::message::ChildOrder`, and receives `FromChild` messages
+    /// as answers.
     #[n(3)]
     Copy,
 }
@@ -219,7 +220,7 @@ pub enum VolumeWork {
 pub enum VolumeAnswer {
     #[n(0)]
     Data(#[n(0)] VolumeData),
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
 }
@@ -228,7 +229,7 @@ pub enum VolumeAnswer {
 pub struct VolumeData {
     #[n(0)]
     pub path: String,
-    /// A volume has no folder before its first task.
+    /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
     #[n(1)]
     pub exists: bool,
     /// How much of the disk the files take.
@@ -241,7 +242,8 @@ pub struct VolumeData {
     pub is_partial: bool,
 }
 
-/// What the processes `discod links` and `discod ingress` need from the runner, because they have no rights of their own.
+/// Privileged operations that the runner performs for the processes `discod links` and `discod ingress`, which have no privileges
+/// themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LinkRequest {
     /// Start `discod links` with the rights of the daemon, unless it is running already.
@@ -263,7 +265,7 @@ pub enum LinkRequest {
         /// The index of each link, and the port.
         #[n(1)]
         ports: Vec<(u8, u16)>,
-        /// Send the socket at which the connections arrive.
+        /// Whether the runner should send back the listening socket that accepts the task's connections.
         #[n(2)]
         listen: bool,
     },
@@ -302,7 +304,8 @@ pub enum LinkRequest {
 pub enum LinkAnswer {
     #[n(0)]
     Done,
-    /// The socket follows (`drivers::descriptor`). For `Open`, the socket belongs to a container, which ends when the process `pid` ends.
+    /// The runner sends the socket's file descriptor after this message (see `drivers::descriptor`). In an answer to `Open`, the socket
+    /// belongs to a container, and `pid` is the process whose exit ends that container.
     #[n(1)]
     Socket {
         #[n(0)]
@@ -322,7 +325,7 @@ pub enum LinkAnswer {
     /// An IP address.
     #[n(3)]
     Address(#[n(0)] String),
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(4)]
     Refused(#[n(0)] String),
     /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
@@ -337,7 +340,7 @@ pub enum Renewal {
     /// The new program sends this when it has found all tasks.
     #[n(0)]
     Done,
-    /// The reason why the runner keeps its program, as text for people.
+    /// The reason why the runner keeps its program, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
 }
@@ -347,10 +350,10 @@ pub enum Renewal {
 pub enum LayerAnswer {
     #[n(0)]
     Unpacked,
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
-    /// The disk has no room for the layer. `why` is text for people.
+    /// The disk has no room for the layer. `why` is a message for the user.
     #[n(2)]
     Full {
         #[n(0)]
@@ -372,7 +375,7 @@ pub enum Reply {
     /// Every known task was reported.
     #[n(1)]
     AllFound {
-        /// The runner understands `TaskCall::Lease`. An older one ends the connection at this call.
+        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.
         #[n(0)]
         #[cbor(default)]
         has_leases: bool,
@@ -384,7 +387,7 @@ pub enum Reply {
         #[n(1)]
         event: TaskEvent,
     },
-    /// The call with this id was carried out. The events that it caused came before.
+    /// The call with this id was carried out. All events that the call caused were sent before this message.
     #[n(3)]
     Done(#[n(0)] u64),
 }

@@ -38,10 +38,10 @@ const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
 /// After this many failures in a row, report waiting tasks as not started. One or two failures are normal, while an old runner ends.
 const FAILURES_MAX: u32 = 5;
-/// How long tasks of an earlier release may take to end.
+/// For `end_former`: how long the tasks that an earlier release started may take to end, and the pause before another attempt.
 const FORMER_PATIENCE: Duration = Duration::from_secs(10);
 const FORMER_AGAIN: Duration = Duration::from_secs(5);
-/// How many replies of the runner may wait.
+/// How many replies of the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
 
 pub(super) struct Client {
@@ -60,7 +60,7 @@ pub(super) struct Client {
     found: bool,
     /// Failures since the runner last answered.
     failures: u32,
-    /// See `Reply::AllFound`.
+    /// Whether the runner understands `TaskCall::Lease` (see `Reply::AllFound`).
     has_leases: bool,
 }
 
@@ -83,7 +83,8 @@ impl Client {
         fetches: Arc<Fetches>,
         some_recorded: bool,
     ) -> Client {
-        // Begin at a random id, not at 0: the runner compares each id with the ids of earlier daemons.
+        // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and would mistake a new call with the same
+        // id for a repeated call.
         let last_id = u64::from_be_bytes(pki::random_bytes());
         let (known, open) = (BTreeMap::new(), BTreeMap::new());
         let client = Client {
@@ -139,7 +140,8 @@ impl Client {
         }
     }
 
-    /// Ends tasks left over from before the service manager ran the runner. Such tasks still run with the daemon's rights.
+    /// Ends the tasks that an earlier release started. In that release the daemon, not the service manager, started the runner, so these
+    /// tasks still run with the daemon's rights.
     async fn end_former(&self) {
         let tasks = self.place.tasks.clone();
         let end = move || {
@@ -167,7 +169,7 @@ impl Client {
     fn open(&mut self, call: TaskCall) -> u64 {
         match &call {
             TaskCall::Start { order, .. } => drop(self.known.entry(order.number).or_insert(false)),
-            // Only the newest lease counts.
+            // A new lease supersedes all earlier ones, so drop the unconfirmed `Lease` calls.
             TaskCall::Lease { .. } => self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. })),
             _ => {}
         }
@@ -283,7 +285,7 @@ impl Client {
                 None => self.tell(number, TaskEvent::Ended(Exit::Unknown)),
             }
         }
-        // The previous runner ended before it deleted these tasks' records.
+        // The daemon has already forgotten these tasks, but the previous runner ended before it deleted their records.
         let forgotten: Vec<TaskNumber> = states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();
         for number in forgotten {
             self.open(TaskCall::Forget { number });
@@ -327,7 +329,7 @@ impl Client {
     }
 }
 
-/// Deletes the folder of a runner. The volumes in it stay: only people delete data.
+/// Deletes the folder of a runner. The volumes in it are kept, because data is deleted only at the user's request.
 fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tasks)? {
         let entry = entry?;
@@ -350,7 +352,8 @@ enum Next {
     Call(Option<TaskCall>),
 }
 
-/// Runs as a separate async task: if `talk` cancelled a read, it would lose half a message.
+/// Reads the runner's replies into a channel. This is a separate async task, because `talk` cancels its wait whenever a call arrives, and a
+/// cancelled socket read could lose part of a message.
 async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
     let mut reader = &*stream;
     loop {

@@ -16,7 +16,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Connects to the runner. Starts it if it does not run and no service manager starts it.
+/// Connects to the runner. If the runner is not running, starts it first, unless the service manager is responsible for starting it.
 ///
 /// # Errors
 /// The runner cannot be started, or does not listen.
@@ -36,7 +36,8 @@ pub async fn connect(place: &Place, node: NodeId) -> io::Result<Async<UnixStream
         // The name that `ps` shows.
         command.arg0("discod");
         prepare_child(&mut command, ChildSetup::default());
-        // This command ends as soon as the runner listens, or as soon as it has found that another runner does.
+        // The runner continues in the background. The command itself exits as soon as the new runner listens on its socket, or when it
+        // finds that another runner is already listening.
         command
             .arg("runner")
             .arg("--folder")

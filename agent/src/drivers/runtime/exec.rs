@@ -1,5 +1,5 @@
-//! Short connections to the runner, to run programs beside tasks (`disco exec`) and to get the memory and processor time of tasks (`disco
-//! top`), and to replace the runner's program (`disco upgrade`).
+//! Opens a separate connection to the runner for a single request. The requests are: run a program in a task's environment (`disco exec`),
+//! get the memory and processor time of tasks (`disco top`), work on a volume, and replace the runner's program (`disco upgrade`).
 
 use super::{Place, connect::connect, renew};
 use crate::{
@@ -56,7 +56,7 @@ impl RunnerHandle {
     /// Returns once the program runs. `None`: `EXECS_MAX` programs run already.
     ///
     /// # Errors
-    /// `InvalidInput`: the program cannot run, as text for people. Other errors: the runner does not answer.
+    /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors: the runner does not answer.
     pub async fn start(&self, order: ExecOrder) -> io::Result<Option<ExecConnection>> {
         let Some(place) = self.places.try_acquire_arc() else { return Ok(None) };
         let stream = Async::<UnixStream>::connect(SocketPath::of(&self.runner)?.as_path()).await?;
@@ -84,7 +84,7 @@ impl RunnerHandle {
 }
 
 impl RunnerHandle {
-    /// Works on the data of a volume, by its full name and its number. Starts the runner if necessary. `size`: see
+    /// Asks the runner to work on the data of the volume with this full name and number. Starts the runner if necessary. `size`: see
     /// [`Request::Volume`].
     ///
     /// # Errors
@@ -138,15 +138,16 @@ impl VolumeConnection {
     /// # Errors
     /// The runner is gone.
     pub async fn answer(self) -> io::Result<VolumeAnswer> {
-        // This fails if the runner has closed the connection, but it may have answered before.
+        // Ignore a failure. The shutdown fails if the runner has closed the connection, but the runner may have sent its answer before
+        // closing.
         let _ = self.0.get_ref().shutdown(Shutdown::Write);
         wire::receive(&mut &self.0).await?.ok_or_else(|| ErrorKind::UnexpectedEof.into())
     }
 }
 
 impl RunnerHandle {
-    /// Gives the runner the program of this process. Does nothing if the runner belongs to the service manager, because then only root may
-    /// replace its program. After a failure, the runner keeps its old program, and this process can still work with it.
+    /// Asks the runner to switch to the program that this process runs. Does nothing if the service manager started the runner, because
+    /// then only root may replace its program. After a failure, the runner keeps its old program, and this process can still work with it.
     pub async fn renew(&self, programs: &ProgramStore) {
         if self.is_service {
             return;
@@ -157,8 +158,8 @@ impl RunnerHandle {
         }
     }
 
-    /// The SHA-256 of the runner's program, in hex, if the service manager started the runner, so that only root may replace the program.
-    /// `None`: this process replaces the runner's program itself.
+    /// If the service manager started the runner, returns the SHA-256 of the runner's program, in hex. Only root may replace the program of
+    /// such a runner. Otherwise returns `None`, because this process replaces the runner's program itself.
     pub async fn program_of_service(&self) -> Option<String> {
         if !self.is_service {
             return None;

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// The minimum time for which an image is kept after its last task, so that a rollback need not fetch it again.
+/// The minimum time for which an image is kept after the last task that used it, so that a rollback need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// Progress is reported in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
@@ -47,9 +47,9 @@ impl Fetches {
         Arc::new(Fetches { images, place, node, spawner, report, used: Mutex::default(), begun: Mutex::default() })
     }
 
-    /// Reports when the runner can start a container of this image, or why not. If `version` is set, the image is for that next version of
-    /// the task's service, not for the task itself. `files`: additional images that the container needs; they hold files from the folder of
-    /// cluster.js.
+    /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If
+    /// `version` is set, the image is fetched in advance for that upcoming version of the task's service, not for the task itself. `files`
+    /// lists additional images that the container needs, which hold files from the folder of cluster.js.
     pub fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
@@ -132,7 +132,8 @@ impl Fetches {
             loop {
                 Timer::after(KEPT_FOR).await;
                 let used = fetches.used().take_recent();
-                // A runner that the daemon has started ends when no task runs, but the layers stay. So start it again if necessary.
+                // The runner deletes the unpacked layers. But a runner that the daemon started exits when no task runs, and leaves its
+                // layers on the disk. So start the runner again if necessary.
                 let runner = if fetches.may_have_layers() { connect(&fetches.place, fetches.node.node).await.ok() } else { None };
                 let socket = fetches.place.socket();
                 if let Err(error) = fetches.images.keep(used, runner.is_some().then_some(socket.as_path())).await {
@@ -165,7 +166,8 @@ type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task needs more than one image if it gets files from the folder of cluster.js, or is about to be replaced.
+    /// A task can need several images: its own, images with files from the folder of cluster.js, and the image of the version that will
+    /// replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,

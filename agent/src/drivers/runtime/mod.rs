@@ -25,7 +25,7 @@ use std::{
     sync::Arc,
 };
 
-/// Receives the inputs that the runtime reports.
+/// The callback through which the runtime reports events, as `Input` values, to the node's logic.
 pub type Report = Arc<dyn Fn(Input) + Send + Sync>;
 
 /// The tasks of one node.
@@ -81,7 +81,8 @@ impl Runtime {
             TaskCall::FetchNext { next, login } => return self.fetches.begin(next.task, Some(next.version), next.image, login, Vec::new()),
             call => call,
         };
-        // The client lives as long as the executor. Without it the daemon is stopping, and the call does not matter any more.
+        // Sending fails only if the client's async task has ended. That happens only when the daemon is stopping, so the call no longer
+        // matters.
         let _ = self.calls.try_send(call);
     }
 }

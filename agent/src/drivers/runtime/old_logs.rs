@@ -1,6 +1,7 @@
 //! Moves logs that earlier releases kept beside the tasks' records (`tasks/<number>/log`) to the folder for logs.
 //!
-//! A task that such a release started writes to its log directly. It continues to write to the same file after the file was moved.
+//! A task that such a release started writes to its log directly. The task has the file open, so it keeps writing to the file after the
+//! move.
 
 use crate::drivers::{runner::record, task_logs::folder_name};
 use std::{fs, io, path::Path};

@@ -1,4 +1,4 @@
-//! Asks the runner to continue with another program. See `runner::renewal`.
+//! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
 use crate::drivers::{
     artifacts::Digest,
@@ -32,8 +32,8 @@ pub enum Renewed {
     NoRunner,
 }
 
-/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns the program's digest, which
-/// takes a moment the first time.
+/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns that program's digest. It runs
+/// on a helper thread, because its first call has to hash the file.
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.

@@ -1,4 +1,4 @@
-//! The errors that people see when a script fails.
+//! The errors that users see when a script fails.
 
 use std::{error::Error as _, fmt, io, process::ExitStatus, time::Duration};
 
@@ -21,7 +21,8 @@ impl fmt::Display for Place {
     }
 }
 
-/// Why a script has no result. After every error except `Failed` the executor is gone; the next call starts a new one.
+/// Why a script has no result. After every error except `Failed`, the executor (the child process that runs the script) has ended, and the
+/// next call starts a new one.
 #[derive(Debug, Error)]
 pub enum ScriptError {
     #[error("cannot start the script executor {exe}")]
@@ -50,8 +51,8 @@ pub enum ScriptError {
 }
 
 impl ScriptError {
-    /// The whole error as one text. A mistake in the script starts with its place, `cluster.js:12:5: in configure(): …`,
-    /// and the rest of the stack follows.
+    /// Formats the error and its cause as one text. For a mistake in the script, the text starts with the location, as in `cluster.js:12:5:
+    /// in configure(): …`, and the rest of the stack follows.
     pub fn in_words(&self) -> String {
         let text = match self {
             ScriptError::Failed { place, message, stack } if !stack.is_empty() => {
@@ -69,7 +70,7 @@ impl ScriptError {
     }
 }
 
-/// `5 min`, `10 s`, `700 ms`.
+/// Formats a duration, like `5 min`, `10 s` or `700 ms`.
 pub fn seconds(time: Duration) -> String {
     if time.as_millis() > 60_000 && time.as_millis().is_multiple_of(60_000) {
         return format!("{} min", time.as_secs() / 60);

@@ -1,6 +1,7 @@
-//! The messages between host and child. On the socket, each is a length (u32, little endian) followed by JSON.
+//! The messages between the child process that runs a script and its parent process, the host. On the socket, each message is one frame: a
+//! length (u32, little endian) followed by JSON.
 //!
-//! We use JSON because JavaScript values convert to it directly, and because people can read the frames when they look for a mistake. The
+//! We use JSON because JavaScript values convert to it directly, and because the frames are readable when debugging. The
 //! size of a frame is limited, so neither side can make the other buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
 
 use std::{
@@ -45,7 +46,7 @@ pub struct Home {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Arg {
     Json(Value),
-    /// The cluster that `init()` returned. It exists only in the child.
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which substitutes it.
     Handle,
 }
 
@@ -78,7 +79,8 @@ pub enum Target {
 /// From the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToChild {
-    /// The first frame: the modules, and the limits that the child itself enforces. `rehearsal`: refuse `run` and `fetch`.
+    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
+    /// calls of `run` and `fetch`.
     Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool },
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
     Load { file: String, mode: Mode },

@@ -1,15 +1,15 @@
 //! Runs users' scripts (`client.js` for `disco`, `cluster.js` for `discod`) in a child process with limits, so that a faulty script cannot
 //! harm `disco` or `discod`.
 //!
-//! Boa is a good interpreter, but it cannot be limited: a string of 2 GB aborts the process, an endless loop or a bad regular
-//! expression never returns, and memory of a loaded module is never freed. So a script runs in a child process, which is our own binary
-//! executed again as `<self> __script`. The kernel limits its memory, and the host limits its time. The child starts when a script must
-//! run and exits when it is idle. So its memory adds to the 10 MB of the daemon only for a short time.
+//! Scripts run in Boa, a JavaScript interpreter that cannot limit a script's resources: a string of 2 GB aborts the process, an endless
+//! loop or a bad regular expression never returns, and memory of a loaded module is never freed. So a script runs in a child process, which
+//! is our own binary executed again as `<self> __script`. The kernel limits its memory, and the parent process (the host) limits its time.
+//! The child starts when a script must run and exits when it is idle. So its memory adds to the 10 MB of the daemon only for a short time.
 //!
 //! ```text
 //!   host/   the parent's side: calls, spawning, time limits, errors ── frames on a socketpair (frame.rs) ──
 //!   child/  the child's side, and the only one that knows Boa: memory limits, the engine, what scripts see (prelude.js)
-//!   spec/   a service as written; both sides check it
+//!   spec/   parses service declarations; both sides validate them
 //! ```
 //!
 //! The child runs our code, but it may end at any instruction, for example when it reaches a limit. The caller then gets an error that

@@ -1,8 +1,9 @@
 //! Which modules a script may import: files in its own folder by relative name, and Disco's own modules.
 //!
-//! People share scripts, and `disco` sends a script to the leader with the files that it imports. So everything that a script needs must be
-//! in its folder. An import that leaves the folder, by `..` or by a link, is an error that names the path. Disco's classes can be imported
-//! from `"disco"` or from the three `@disco/` modules; both give the same objects as the globals.
+//! Everything that a script needs must be in its folder, because users share scripts, and because `disco` sends a script to the leader
+//! together with the files that it imports. An import that leaves the folder, by `..` or by a link, is an error that names the path.
+//! Disco's classes can be imported from `"disco"` or from the three `@disco/` modules; both kinds of import give the same objects that
+//! scripts also have as globals.
 
 use std::{
     fs,
@@ -21,10 +22,10 @@ pub fn is_built_in(specifier: &str) -> bool {
     matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
 }
 
-/// The name of the module that `specifier` means when the module `from` imports it.
+/// Resolves an import: returns the name of the module to which `specifier` refers. `from` is the importing module.
 ///
 /// # Errors
-/// The specifier is not a relative name, or it leaves the folder. The text is for people.
+/// The specifier is not a relative name, or it leaves the folder. The message is meant for the user.
 pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, String> {
     if is_built_in(specifier) || specifier == CALLERS_ENV {
         return Ok(specifier.to_owned());
@@ -52,10 +53,10 @@ pub fn resolve(specifier: &str, from: Option<&Path>) -> Result<String, String> {
     name.into_os_string().into_string().map_err(|_| leaves())
 }
 
-/// The text of the module `name` in a folder. Reads at most one byte more than all modules of a script may have together.
+/// Reads the module `name` from a folder. Stops one byte after `SCRIPT_SOURCE_BYTES_MAX`, the limit for all modules of a script together.
 ///
 /// # Errors
-/// The file is not readable UTF-8 text, or it is a link that leaves the folder. The text is for people.
+/// The file is not readable UTF-8 text, or it is a link that leaves the folder. The message is meant for the user.
 pub fn read_file(folder: &Path, name: &str) -> Result<String, String> {
     let cannot = |e: io::Error| format!("cannot read {name}: {}", reason(&e));
     // Resolve links first, so that we check the same path that we read.
@@ -64,12 +65,12 @@ pub fn read_file(folder: &Path, name: &str) -> Result<String, String> {
     if !path.starts_with(&root) {
         return Err(format!("cannot read {name}: it is a link that leaves the script's folder"));
     }
-    // We might wait for ever on a FIFO, and a device may never end.
+    // Accept only regular files. Reading a FIFO could block for ever, and a device could return endless data.
     if !fs::metadata(&path).map_err(cannot)?.is_file() {
         return Err(format!("cannot read {name}: it is not a file"));
     }
     let mut text = String::new();
-    // Read one byte more than allowed, so that the caller's sum exceeds the limit.
+    // Read one byte more than allowed, so that the caller can detect a file that is too large.
     fs::File::open(&path).and_then(|file| file.take(SCRIPT_SOURCE_BYTES_MAX as u64 + 1).read_to_string(&mut text)).map_err(cannot)?;
     Ok(text)
 }

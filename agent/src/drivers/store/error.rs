@@ -1,4 +1,4 @@
-//! The store's errors, with messages for people.
+//! The store's errors, with messages for the user.
 
 use std::{
     io,
@@ -42,11 +42,12 @@ impl StoreError {
     pub(super) fn engine(operation: &'static str, path: &Path, error: impl Into<redb::Error>) -> StoreError {
         match error.into() {
             redb::Error::Corrupted(what) => StoreError::corrupt(path, what),
-            // A repair is aborted only by our own callback, which does so when redb would have to roll back one transaction.
+            // Only our own callback in `verify` aborts a repair. It does so when the newest transaction is damaged and redb would roll it
+            // back.
             redb::Error::RepairAborted => StoreError::corrupt(path, "the checksums of its newest transaction are wrong"),
             redb::Error::UpgradeRequired(version) => StoreError::corrupt(path, format!("redb file format {version}")),
             redb::Error::DatabaseAlreadyOpen => StoreError::InUse { path: path.into() },
-            // The overlay returns this for a read past the end of a truncated file.
+            // `Overlay` returns this error when redb reads past the end of a truncated file.
             redb::Error::Io(source) if source.kind() == io::ErrorKind::UnexpectedEof => StoreError::corrupt(path, "the file is incomplete"),
             redb::Error::Io(source) => StoreError::io(operation, path, source),
             other => StoreError::Engine { operation, path: path.into(), what: other.to_string() },

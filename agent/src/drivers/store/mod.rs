@@ -2,7 +2,7 @@
 //! has confirmed, so it needs this file after a restart.
 //!
 //! The rest of the daemon relies on these rules:
-//! - One `Batch` is one durable transaction: after kill -9 or a power cut, either all of it is in the file or nothing.
+//! - One `Batch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
 //! - Commits have two phases. With redb's cheaper commit, redb would "repair" a damaged newest transaction by going back to
 //!   the one before, which could undo a vote. With two phases, the damage is reported as an error.
 //! - If the file is missing or does not hold what was written, that is an error: a node that starts again with an empty
@@ -58,12 +58,12 @@ const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
 // The byte after the magic ("god byte" in redb's design.md). Its bit 0 tells which of two commits is the newest.
 const STATE_AT: u64 = MAGIC.len() as u64;
-/// The file was not closed cleanly: redb then checks all pages, checksums first, before it trusts any of them.
+/// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums first, before it trusts any of them.
 const STATE_UNCLEAN: u8 = 2;
-/// The last commit had two phases: if it is damaged, redb must not go back to the one before.
+/// If this bit is set, the last commit had two phases. redb then does not fall back to the previous commit if the last one is damaged.
 const STATE_TWO_PHASE: u8 = 4;
 
-/// Whether a store must exist. The node's identity decides this, not the file.
+/// Whether a store must exist. This depends on whether the node already has an identity, not on whether the file is present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     /// The node has no identity yet: there must be no store, or an empty one.
@@ -101,7 +101,8 @@ impl Store {
         Ok(Store { path: path.into(), database, restored, broken: false })
     }
 
-    /// The content of the file when it was opened. Call it once and before the first write: a second call returns an empty state.
+    /// Returns the content that the file had when it was opened. Call this once, before the first write. A second call returns an empty
+    /// state.
     pub fn load(&mut self) -> Restored {
         std::mem::take(&mut self.restored)
     }
@@ -244,7 +245,8 @@ fn verify(path: &Path) -> Result<Restored, StoreError> {
     let state = magic[MAGIC.len()];
     if state & STATE_UNCLEAN == 0 {
         // redb does not check a file that was closed cleanly, and would find damage only later. So mark the file as unclean in the overlay,
-        // which makes redb check it now. If a page is wrong, redb would go back one transaction; the callback refuses that.
+        // which makes redb check it now. If a page is damaged, redb would roll back the newest transaction. The callback below aborts the
+        // repair in that case.
         let overlay = overlay_of(path)?;
         overlay.write(STATE_AT, &[(state | STATE_UNCLEAN) & !STATE_TWO_PHASE]).map_err(|e| StoreError::io("read", path, e))?;
         let mut builder = builder();

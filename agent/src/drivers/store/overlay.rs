@@ -1,7 +1,8 @@
 //! A copy-on-write view of a store file: reads come from the file, writes stay in memory.
 //!
-//! redb repairs a file that was not closed cleanly as soon as it opens the file. But the file is the only copy of this node's Raft state.
-//! So redb first repairs this view. The store checks the result and discards what redb wrote.
+//! When redb opens a file that was not closed cleanly, it immediately repairs the file in place. That is risky, because the file is the
+//! only copy of this node's Raft state. So the store first lets redb repair this view instead. It checks the result, and then discards
+//! redb's writes.
 
 use redb::StorageBackend;
 use std::{
@@ -13,8 +14,8 @@ use std::{
 };
 
 const PAGE: u64 = 4096;
-/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is rewriting the file, so the
-/// write fails.
+/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is doing more than a normal
+/// repair, so the overlay refuses the write.
 const PAGES_MAX: usize = 1024;
 
 #[derive(Debug)]

@@ -8,8 +8,8 @@ use std::{
     thread::{Builder, JoinHandle},
 };
 
-/// How many batches may wait while one is written. The replica has one outstanding batch; one more slot in the queue lets it send the
-/// next without waiting.
+/// How many batches may wait while one is written. The replica has one outstanding batch at a time. With one slot in the queue, it can send
+/// the next batch without blocking.
 const WAITING_MAX: usize = 1;
 /// This stack size is enough, because redb's trees are only a few levels deep. Unused stack takes no memory.
 const STACK_BYTES: usize = 512 * 1024;
@@ -20,8 +20,8 @@ pub struct StoreHandle {
     thread: Option<JoinHandle<()>>,
 }
 
-/// Starts the store's thread. The thread calls `completion` once for each batch, in order, with the batch's number when it
-/// is durable. After an error it calls `completion` with the reason, and then never again.
+/// Starts the store's thread. The thread calls `completion` with the number of each batch, in order, as soon as the batch is durable. After
+/// an error, the thread calls `completion` one last time with the reason, and ends.
 ///
 /// # Errors
 /// The thread cannot be started.

@@ -10,7 +10,7 @@ use std::{
     process::Command,
 };
 
-/// Settings for a child process. `Command` has no methods for them.
+/// Settings for a child process that `Command` does not support.
 #[derive(Debug, Default)]
 pub struct ChildSetup {
     /// Becomes descriptor 3 of the child.
@@ -21,8 +21,9 @@ pub struct ChildSetup {
 
 /// Applies `setup` in the child before the program starts. This process closes `descriptor_3` when `command` is dropped.
 pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
-    // std reports a failed exec through a pipe of its own, which must not get number 3. If 3 is free, occupy it now with our
-    // descriptor (a duplicate gets the lowest free number from 3 up).
+    // std creates a pipe through which the child reports a failed exec. That pipe must not get descriptor number 3, because our hook
+    // overwrites number 3. So if 3 is free, occupy it now with a duplicate of our descriptor. A duplicate gets the lowest free number from
+    // 3 up.
     if let Some(Ok(duplicate)) = setup.descriptor_3.as_ref().map(OwnedFd::try_clone)
         && duplicate.as_raw_fd() == 3
     {
@@ -37,7 +38,7 @@ pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
             duplicate_to_3(fd.as_raw_fd())?;
         }
         set_huge_pages(true);
-        // The daemon blocks the signals that it reads from a descriptor, and std lets children inherit that.
+        // The daemon blocks the signals that it reads through signalfd, and the child would otherwise inherit this signal mask.
         reset_signals();
         Ok(())
     };
@@ -67,7 +68,7 @@ pub fn take_descriptor_3() -> Option<OwnedFd> {
 /// at the very start: later, the number may belong to another descriptor.
 pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
     assert!(number > 2, "0 to 2 belong to std");
-    // SAFETY: F_SETFD on a number that is no descriptor only fails.
+    // SAFETY: if the number is not an open descriptor, F_SETFD fails and has no other effect.
     check(unsafe { libc::fcntl(number, libc::F_SETFD, libc::FD_CLOEXEC) }).ok()?;
     // SAFETY: the descriptor is open (just checked), and was passed to this process, so we own it.
     Some(unsafe { OwnedFd::from_raw_fd(number) })
@@ -79,7 +80,7 @@ pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
 /// # Errors
 /// This process is not root, or the user cannot exist here (`InvalidInput`): a user namespace maps only some ids.
 pub fn become_user(number: u32) -> io::Result<()> {
-    // SAFETY: the calls change only this process's numbers. An empty list of groups is not read.
+    // SAFETY: the calls change only user and group ids. The list of groups has length 0, so the kernel does not read the null pointer.
     unsafe {
         check(libc::syscall(libc::SYS_setgroups, 0, std::ptr::null::<libc::gid_t>()) as i32)?;
         check(libc::syscall(libc::SYS_setgid, number) as i32)?;

@@ -28,8 +28,8 @@ struct MountAttributes {
 const READ_ONLY: u64 = 1;
 const NO_DEVICES: u64 = 4;
 
-/// Opens the program that this process runs, through a read-only mount that has no path. A container may reach the program's file as
-/// `/proc/PID/exe`, and could otherwise write to it.
+/// Opens the executable of this process through a read-only mount that has no mount point. A process in a container may be able to reach
+/// the executable as `/proc/PID/exe`. The read-only mount prevents that process from overwriting it.
 ///
 /// # Errors
 /// Needs root and Linux 5.12.
@@ -48,7 +48,7 @@ pub fn restrict_mounts(tree: impl AsFd, read_only: bool, devices: bool) -> io::R
     let set = if read_only { READ_ONLY } else { 0 } | if devices { 0 } else { NO_DEVICES };
     let attributes = MountAttributes { set, clear: 0, propagation: 0, user_namespace: 0 };
     let (tree, flags) = (tree.as_fd().as_raw_fd(), libc::AT_EMPTY_PATH | libc::AT_RECURSIVE);
-    // SAFETY: the kernel reads an empty path and as many bytes of the structure as it has.
+    // SAFETY: the kernel reads an empty path and `attributes`, whose exact size we pass.
     let answer =
         unsafe { libc::syscall(libc::SYS_mount_setattr, tree, c"".as_ptr(), flags, &raw const attributes, size_of::<MountAttributes>()) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
@@ -59,7 +59,7 @@ pub fn restrict_mounts(tree: impl AsFd, read_only: bool, devices: bool) -> io::R
 /// # Errors
 /// As unshare(2).
 pub fn new_cgroup_namespace() -> io::Result<()> {
-    // SAFETY: only a new table of descriptors could break other threads, and this asks for none.
+    // SAFETY: unshare is unsound only if it unshares the descriptor table (`UnshareFlags::FILES`), and this call does not.
     Ok(unsafe { rustix::thread::unshare_unsafe(UnshareFlags::NEWCGROUP) }?)
 }
 
@@ -81,7 +81,7 @@ pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
 /// As getsockopt(2).
 pub fn socket_option(socket: impl AsFd, level: i32, option: i32, value: &mut [u8]) -> io::Result<usize> {
     let mut length = libc::socklen_t::try_from(value.len()).map_err(io::Error::other)?;
-    // SAFETY: the kernel writes at most `length` bytes into the slice, and the new length into the number.
+    // SAFETY: the kernel writes at most `length` bytes into `value`, and then stores the option's length in `length`.
     check(unsafe { libc::getsockopt(socket.as_fd().as_raw_fd(), level, option, value.as_mut_ptr().cast(), &raw mut length) })?;
     Ok(length as usize)
 }

@@ -1,4 +1,4 @@
-//! Log files: freeing old bytes, and finding where the remaining data begins.
+//! System calls for log files: free the oldest bytes by punching a hole, and find where the remaining data begins.
 
 use rustix::{
     fs::{FallocateFlags, SeekFrom, fallocate, seek},

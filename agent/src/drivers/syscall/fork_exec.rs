@@ -1,7 +1,7 @@
 //! Forks a child that waits until the parent has recorded its pid, and only then runs the program.
 //!
-//! std's `Command` cannot do this: it returns only after exec. If the parent dies first, the child reads end-of-file from its pipe instead
-//! of a byte, and exits without starting the program.
+//! std's `Command` cannot do this: it returns only after exec. The child waits for one byte on a pipe. If the parent dies before it sends
+//! the byte, the child reads end-of-file and exits without starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
 use rustix::{
@@ -40,7 +40,7 @@ pub struct Program {
 /// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
 pub struct Apart {
-    /// The program's file, instead of `Program::path`. So the program needs no name in the file system.
+    /// The open executable, which is used instead of `Program::path`. So the executable needs no path in the file system.
     pub file: Arc<OwnedFd>,
     /// The program keeps this descriptor under the same number.
     pub control: OwnedFd,
@@ -117,8 +117,9 @@ impl HeldChild {
             apart: program.apart.as_ref().map(|apart| (apart.file.as_raw_fd(), apart.control.as_raw_fd())),
         };
         let namespaces = program.apart.as_ref().map_or(0, |apart| apart.namespaces);
-        // SAFETY: other threads may hold locks that the child will never see released, even locks inside libc, which only libc's fork()
-        // releases. So until exec or _exit, the child only makes system calls on memory prepared above.
+        // SAFETY: at the fork, other threads may hold locks, and these stay locked for ever in the child. After clone3(2) this includes
+        // libc's internal locks, because only libc's fork() resets them. So until exec or _exit, the child only makes system calls on
+        // memory prepared above.
         let forked = match group {
             None if namespaces == 0 => check(unsafe { libc::fork() })?,
             _ => fork_into(namespaces, group)?,
@@ -136,11 +137,11 @@ impl HeldChild {
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
         let go = self.go.take().expect("only this takes it, and takes self");
-        // This fails if the child has ended already. Then its report says why, if it could still write one.
+        // This write fails if the child has already ended. In that case the child may have written the reason to the `failure` pipe.
         let told = (&go).write_all(&[1]);
         let mut report = [0; 5];
         match self.failure.read_exact(&mut report) {
-            // exec closes the pipe: no bytes mean success.
+            // A successful exec closes the pipe, so end-of-file without a report means that the program has started.
             Err(_) => told.map_err(|source| {
                 wait_for(self.pid);
                 failed(Step::Session, source)
@@ -158,7 +159,7 @@ impl HeldChild {
 
 impl Drop for HeldChild {
     fn drop(&mut self) {
-        // The child still waits. Without a byte in the pipe it exits, and we must reap it.
+        // If `release` was not called, the child is still waiting. Closing the pipe makes the child exit, and we must then reap it.
         if self.go.take().is_some() {
             wait_for(self.pid);
         }
@@ -178,8 +179,8 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
         arguments.flags |= CLONE_INTO_CGROUP;
         arguments.cgroup = group.as_raw_fd() as u64;
     }
-    // SAFETY: the kernel reads as many bytes as the structure has. Without CLONE_VM, the child has a copy of this process's memory, as
-    // after fork(2), and the caller keeps to the same rules there.
+    // SAFETY: we pass the exact size of the structure. Without CLONE_VM, the child has a copy of this process's memory, as
+    // after fork(2), so the caller must follow the same rules in the child.
     let answer = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of::<libc::clone_args>()) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer as libc::pid_t) }
 }
@@ -191,11 +192,12 @@ pub fn wait_for(pid: u32) -> Option<Status> {
     Some(Status::of(status.as_raw()))
 }
 
-/// How a child ended; works only once, because it reaps the child. `None`: the child still runs, or it is not a child of this process.
+/// Reaps a child without waiting, and returns how it ended. This works only once for each child. `None`: the child still runs, or it is not
+/// a child of this process.
 pub fn collect(pid: u32) -> Option<Status> {
     let pid = pid_of(pid).ok()?.as_raw_nonzero().get();
     let mut status = 0;
-    // SAFETY: the kernel writes one int into the one passed.
+    // SAFETY: the kernel writes one int into `status`.
     let collected = unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG) };
     if collected != pid {
         return None;
@@ -243,7 +245,7 @@ impl Raw<'_> {
         };
         let number = failed.1.to_ne_bytes();
         let report = [failed.0 as u8, number[0], number[1], number[2], number[3]];
-        // SAFETY: five bytes on our stack, to a pipe of ours.
+        // SAFETY: the call reads the five bytes of `report`, and writes them to a pipe that we own.
         unsafe { libc::write(self.tell, report.as_ptr().cast(), report.len()) };
         exit()
     }
@@ -298,15 +300,15 @@ impl Raw<'_> {
         Ok(true)
     }
 
-    /// Must run before the wait. Otherwise this child would keep the pipe of another waiting child open, and that child
-    /// would never read end-of-file from it.
+    /// Closes all inherited descriptors that this child does not need. This must happen before the child waits for its parent. Otherwise
+    /// this child could keep the write end of another waiting child's pipe open, and that other child would never read end-of-file.
     fn close_others(&self) -> Result<(), Step> {
         let (file, control) = self.apart.unwrap_or((self.wait, self.tell));
         let mut kept = [self.wait, self.tell, file, control].map(libc::c_int::unsigned_abs);
         kept.sort_unstable();
         let mut first = 3;
         for number in kept.into_iter().chain([u32::MAX]) {
-            // SAFETY: numbers only; nothing in this process uses those descriptors any more.
+            // SAFETY: the call takes no pointers, and nothing in this process uses those descriptors any more.
             if first < number && unsafe { libc::syscall(libc::SYS_close_range, first, number - 1, 0) } == -1 {
                 return Err(Step::Descriptors);
             }
@@ -318,7 +320,7 @@ impl Raw<'_> {
     fn told_to_go(&self) -> bool {
         let mut byte = 0_u8;
         loop {
-            // SAFETY: one byte into the one on our stack.
+            // SAFETY: the call writes at most one byte, into `byte`.
             match unsafe { libc::read(self.wait, (&raw mut byte).cast(), 1) } {
                 -1 if io::Error::last_os_error().raw_os_error() == Some(libc::EINTR) => {}
                 read => return read == 1,
@@ -329,12 +331,13 @@ impl Raw<'_> {
 
 /// Resets all signals: a program expects the defaults, but ignored signals and the signal mask survive exec.
 pub(super) fn reset_signals() {
-    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We bypass libc, because it reserves signals
-    // 32 and 33 for itself and lets children of posix_spawn ignore them.
+    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We use the raw system call, because libc refuses to change
+    // signals 32 and 33, which it reserves for itself. These two must be reset as well, because libc's posix_spawn leaves them ignored in
+    // its children.
     let default = [0_u64; 4];
     let (none, mask_bytes) = (ptr::null::<u64>(), 8_usize);
     for number in 1..=64 {
-        // SAFETY: the kernel reads one sigaction, which is no longer than the array; it refuses only signals that no process can ignore.
+        // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only for signals that cannot be ignored anyway.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, number as libc::c_int, default.as_ptr(), none, mask_bytes) };
     }
     // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls only read and write it.

@@ -1,4 +1,5 @@
-//! The first process of a container that has `init`: less than 200 bytes of code, and no library.
+//! A minimal init program, which is the first process of a container that has the option `init`. It consists of less than 200 bytes of
+//! machine code and uses no library.
 //!
 //! It reaps all processes that have lost their parent, passes signals on to its child, and ends with the child's exit code. `discod` never
 //! runs this code itself, but only stores it as data. `become_init` wraps it in a tiny executable, so the init process needs only a few
@@ -14,7 +15,7 @@ use std::{
     ptr,
 };
 
-// rbx: the address of a set with all signals. r12: the child. The numbers of the calls: 14 rt_sigprocmask, 61 wait4, 128 rt_sigtimedwait,
+// rbx: the address of a set with all signals. r12: the child's pid. System call numbers: 14 rt_sigprocmask, 61 wait4, 128 rt_sigtimedwait,
 // 62 kill, 231 exit_group.
 #[cfg(target_arch = "x86_64")]
 global_asm!(
@@ -75,8 +76,8 @@ global_asm!(
     ".popsection",
 );
 
-// x20: the address of a set with all signals. w19: the child. The numbers of the calls: 135 rt_sigprocmask, 260 wait4, 137 rt_sigtimedwait,
-// 129 kill, 94 exit_group.
+// x20: the address of a set with all signals. w19: the child's pid. System call numbers: 135 rt_sigprocmask, 260 wait4, 137
+// rt_sigtimedwait, 129 kill, 94 exit_group.
 #[cfg(target_arch = "aarch64")]
 global_asm!(
     ".pushsection .rodata.disco_init, \"a\"",
@@ -147,7 +148,7 @@ unsafe extern "C" {
 const ADDRESS: u64 = 0x40_0000;
 /// The size of the two headers before the code.
 const HEADERS: u64 = 64 + 56;
-/// The machine's number in an ELF file.
+/// The code for this CPU architecture in an ELF header (`e_machine`).
 const MACHINE: u16 = if cfg!(target_arch = "x86_64") { 62 } else { 183 };
 
 /// Replaces this process's program with the init program above, which forwards signals to `child` and waits for it. Returns only if that
@@ -182,7 +183,7 @@ fn program(child: u32) -> Vec<u8> {
     file.extend([ADDRESS + HEADERS, 64, 0].map(u64::to_le_bytes).as_flattened());
     file.extend(0_u32.to_le_bytes());
     file.extend([64_u16, 56, 1, 0, 0, 0].map(u16::to_le_bytes).as_flattened());
-    // A segment to load that can be read and executed.
+    // The program header: one loadable segment that is readable and executable.
     file.extend([1_u32, 5].map(u32::to_le_bytes).as_flattened());
     file.extend([0, ADDRESS, ADDRESS, total, total, 4096].map(u64::to_le_bytes).as_flattened());
     file.extend(code);

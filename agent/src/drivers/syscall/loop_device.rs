@@ -34,7 +34,8 @@ struct Config {
 
 const _: () = assert!(size_of::<Info>() == 232 && size_of::<Config>() == 304);
 
-/// The number of a loop device without a file. Another process may take it first. `control`: `/dev/loop-control`.
+/// Returns the number of a free loop device. The device is not reserved, so another process may take it first. `control` is the open file
+/// `/dev/loop-control`.
 ///
 /// # Errors
 /// As ioctl(2).

@@ -1,5 +1,4 @@
-//! Keeps this process's memory small, which is a goal of the product: avoids unnecessary allocations and returns unused pages to the
-//! kernel.
+//! Low memory use is one of Disco's goals. The functions in this file avoid unnecessary allocations and return unused pages to the kernel.
 
 use super::check;
 use crate::drivers::mappings;
@@ -8,7 +7,7 @@ use std::{io, sync::Once, time::Duration};
 /// Reduces the process's memory use. Call it first in `main`.
 ///
 /// It disables transparent huge pages. Where the kernel uses them by default (as on Debian), touching one byte of an aligned 2 MiB range
-/// can allocate the whole 2 MiB, for example in a thread's stack. Tasks get the kernel's default back.
+/// can allocate the whole 2 MiB, for example in a thread's stack. Child processes, including tasks, get the kernel's default setting again.
 ///
 /// It also tunes glibc, which by default keeps most freed memory. Afterwards glibc uses one arena, keeps little free memory, and gets large
 /// blocks directly from the kernel.
@@ -23,10 +22,11 @@ pub fn tune_memory() {
     }
 }
 
-/// `PR_SET_THP_DISABLE`, prctl(2): children inherit it, and it survives exec. A kernel without huge pages may refuse it.
+/// Allows or forbids transparent huge pages (`PR_SET_THP_DISABLE` in prctl(2)). Children inherit the setting, and it survives exec. Errors
+/// are ignored, because a kernel without huge pages may refuse the call.
 pub(super) fn set_huge_pages(allowed: bool) {
     let (disable, none) = (libc::c_ulong::from(!allowed), 0 as libc::c_ulong);
-    // SAFETY: numbers only: async-signal-safe.
+    // SAFETY: the call takes no pointers, and is async-signal-safe.
     unsafe { libc::prctl(libc::PR_SET_THP_DISABLE, disable, none, none, none) };
 }
 
@@ -42,7 +42,7 @@ pub fn trim_allocator() {
 /// How much stack below the current frame `release_stack` keeps for the functions that it calls. This is far more than they need.
 const STACK_KEPT_BYTES: usize = 16 * 1024;
 
-/// Returns stack pages of the main thread that an earlier deep call had used. Does nothing on other threads.
+/// Gives the kernel back those stack pages of the main thread that only earlier, deeper calls have used. Does nothing on other threads.
 ///
 /// # Errors
 /// `/proc/self/maps` cannot be read, or madvise(2) failed.
@@ -73,15 +73,16 @@ pub fn give_back_memory() {
 /// Size of the blocks of code pages that are mapped again together; see [`release_code_pages`].
 const CODE_CHUNK_BYTES: usize = 16 * 1024;
 
-/// How often a busy node unmaps its code pages. Mapping the code that is still in use again costs a few hundred page faults.
+/// How often a busy node unmaps its code pages. After each time, a few hundred page faults bring back the code that is still in use.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
 /// Unmaps the code and constants of our own binary, because much of it runs once and then not again for a long time. The
 /// pages stay in the kernel's page cache, and each comes back by a page fault. So this takes microseconds and loses no data.
 ///
 /// A page fault in a file maps the 64 KiB around it (`fault_around_bytes`), so a few scattered functions would bring back
-/// nearly everything. But the kernel never maps beyond the end of a mapping. So we give every other block a different access
-/// hint, which makes each block a separate mapping (about 200 bytes of kernel memory each).
+/// nearly everything. But one fault never maps pages beyond the end of the mapping in which it occurs. So we split the binary into small
+/// blocks and give neighbouring blocks different madvise(2) hints. The kernel then keeps each block as a separate mapping (about 200 bytes
+/// of kernel memory each).
 ///
 /// # Errors
 /// `/proc/self/smaps` cannot be read, or madvise(2) failed.
@@ -89,8 +90,9 @@ pub fn release_code_pages() -> io::Result<()> {
     static CUT: Once = Once::new();
     let ranges = mappings::of_own_binary()?;
     let advise = |start: usize, length: usize, advice| {
-        // SAFETY: the range is our own binary's, not writable, without private copies, and never unmapped: a later access
-        // reads the same bytes from the file again (no process can write to the file now: ETXTBSY).
+        // SAFETY: the range is a read-only mapping of our own binary. It has no privately modified pages, and is never removed. So a later
+        // access reads the same bytes from the file again. The file cannot change, because the kernel refuses writes to a running binary
+        // (ETXTBSY).
         check(unsafe { libc::madvise(start as *mut libc::c_void, length, advice) }).map(drop)
     };
     CUT.call_once(|| {

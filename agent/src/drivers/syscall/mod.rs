@@ -112,11 +112,11 @@ impl ProcessHandle {
             Err(Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Check the start time only now: if the pid was reused before we opened it, the time differs.
+        // Check the start time after opening the handle. If the pid was reused before we opened it, the start time differs.
         Ok((process_started(pid) == Some(started)).then_some(handle))
     }
 
-    /// Opens a handle to a child that was not waited for yet, so its number cannot belong to another process.
+    /// Opens a handle to a child that was not waited for yet, so its pid cannot belong to another process.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -192,8 +192,8 @@ pub fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     Ok(process::kill_process_group(pid_of(leader)?, signal_of(signal)?)?)
 }
 
-/// 0, 1 and negative numbers have special meanings ("my group", init, "all processes"): refuse them, so that no signal goes
-/// there by accident.
+/// Converts a pid. Refuses 0, 1 and negative values, because they have special meanings (the caller's process group, init, all processes),
+/// and must not get a signal by accident.
 fn pid_of(pid: u32) -> io::Result<Pid> {
     let raw = i32::try_from(pid).ok().filter(|pid| *pid > 1);
     raw.and_then(Pid::from_raw)
@@ -233,8 +233,8 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
     let mut found = Vec::new();
     let mut next = list;
-    // SAFETY: `next` is null or an entry of the list, whose name ends with NUL and whose address, if any, is
-    // a sockaddr of the family it says, in memory of its own that is aligned for it.
+    // SAFETY: `next` is null or points to an entry of the list. The name of an entry ends with NUL. If an entry has an address, the address
+    // is a properly aligned sockaddr of the type that its `sa_family` names.
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
         if entry.ifa_addr.is_null() || entry.ifa_flags & libc::IFF_UP as libc::c_uint == 0 {
@@ -261,9 +261,9 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
 }
 
 /// Blocks these signals, so that they no longer end the process, and returns a descriptor from which [`next_signal`] reads
-/// them. Each is a `signalfd_siginfo` of 128 bytes, whose first four are the signal's number. Call this before the first
-/// thread starts, so that all threads inherit the mask. Children inherit it too: start them with [`prepare_child`]. The
-/// descriptor is non-blocking and close-on-exec.
+/// them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and the first four bytes hold the signal's number. Call this before the
+/// first thread starts, so that all threads inherit the mask. Child processes inherit the mask too, so start them with [`prepare_child`],
+/// which resets it. The descriptor is non-blocking and close-on-exec.
 ///
 /// # Errors
 /// As signalfd(2).
@@ -340,7 +340,7 @@ pub fn set_oom_score(score: i32) -> io::Result<()> {
 /// # Errors
 /// As close_range(2); `ENOSYS` before Linux 5.9.
 pub fn close_descriptors_from(first: u32) -> io::Result<()> {
-    // SAFETY: by the caller's promise, nothing in this process owns these descriptors yet.
+    // SAFETY: the caller guarantees that nothing in this process owns these descriptors yet.
     let answer = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -352,12 +352,12 @@ pub fn close_descriptors_from(first: u32) -> io::Result<()> {
 pub fn processor_time(pid: u32) -> io::Result<Duration> {
     let pid = libc::pid_t::try_from(pid).map_err(|_| io::ErrorKind::InvalidInput)?;
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: `clock` is ours to write; the answer is the error itself.
+    // SAFETY: the call writes only to the local variable `clock`. It returns the error number instead of setting errno.
     let error = unsafe { libc::clock_getcpuclockid(pid, &raw mut clock) };
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error));
     }
-    // SAFETY: `time` is ours to write.
+    // SAFETY: the call writes only to the local variable `time`.
     check(unsafe { libc::clock_gettime(clock, &raw mut time) })?;
     Ok(Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32))
 }
@@ -373,8 +373,8 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
 
 /// Ends this process with SIGALRM after `seconds`, even if it has become another program by then (execve(2)). 0 cancels the alarm.
 pub fn end_after(seconds: u32) {
-    // SAFETY: `set` lives here and is initialised by sigemptyset(3); the rest are numbers. The starter of this process may have blocked
-    // or ignored the signal, and execve(2) keeps both.
+    // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is passed. We unblock the signal and restore
+    // its default action, because our parent may have blocked or ignored it, and execve(2) preserves both settings.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);

@@ -14,12 +14,12 @@ pub fn leave_namespaces() -> io::Result<()> {
     Ok(unsafe { unshare_unsafe(flags) }?)
 }
 
-/// Gives this process a user namespace of its own, in which it has all capabilities. Its user has no id there yet. Call it while the
-/// process has one thread.
+/// Gives this process a user namespace of its own, in which it has all capabilities. The process's user id is not mapped into the new
+/// namespace yet. Call it while the process has one thread.
 ///
 /// # Errors
 /// As unshare(2).
 pub fn new_user_namespace() -> io::Result<()> {
-    // SAFETY: as above.
+    // SAFETY: as in `leave_namespaces`, the flags do not include UnshareFlags::FILES.
     Ok(unsafe { unshare_unsafe(UnshareFlags::NEWUSER) }?)
 }

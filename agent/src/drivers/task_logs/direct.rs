@@ -1,4 +1,4 @@
-//! The log of a task that an earlier release has started: the task writes to it directly, without the runner.
+//! Limits the size of logs of tasks that an earlier release started. Such a task writes directly to its log file, not through the runner.
 
 use super::file::LogFile;
 use crate::drivers::{helpers, wall_clock::wall_ms};

@@ -1,8 +1,9 @@
 //! One task's log. The mover appends to the file `log`. From time to time it looks at the log's length. If the length has changed, the
 //! mover adds a record to the file `times`. Such a record is called a look, and holds the time and the length at that time.
 //!
-//! The time of a line is the time of the first recorded look after the whole line was written. For new lines, this is at most a fraction
-//! of a second late. Older lines get later times, because some of the older looks are deleted.
+//! Lines have no timestamps of their own. Instead, a line gets the time of the first look at which the log contained the complete line. For
+//! recent lines, this time is at most a fraction of a second too late. For older lines the error grows, because some of the older looks are
+//! deleted.
 
 use crate::{
     drivers::{plain_file, process, syscall},
@@ -102,7 +103,7 @@ impl LogFile {
         Ok((count, Some(look_of(&last))))
     }
 
-    /// The offset of the first byte that is still there.
+    /// Returns the offset at which readers start to read. Earlier bytes were freed, or are outside the newest `WINDOW_BYTES`.
     pub fn begin(&self) -> io::Result<u64> {
         match plain_file::open(&self.log) {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(0),
@@ -120,11 +121,12 @@ impl LogFile {
         let half = length - limits::TASK_LOG_BYTES_MAX / 2;
         let mut piece = vec![0; limits::TASK_LOG_LINE_BYTES_MAX];
         let read = file.read_at(&mut piece, half)?;
-        // If the next line is longer than we show, cut inside it.
+        // Cut after the next line feed. If there is none within the maximum line length, cut in the middle of the line.
         let cut = piece[..read].iter().position(|byte| *byte == b'\n').map_or(half, |line| half + line as u64 + 1);
         match syscall::punch(&file, cut) {
             Ok(()) => Ok(()),
-            // This file system cannot punch holes: empty the whole log, and delete the looks, whose lengths count from its old beginning.
+            // This file system cannot punch holes, so empty the whole log. Also delete the looks, because their lengths refer to the old
+            // content.
             Err(error) if error.raw_os_error() == Some(syscall::EOPNOTSUPP) => {
                 file.set_len(0)?;
                 process::replace_unsynced(&self.times, &[], 0o600)
@@ -157,6 +159,6 @@ pub fn begin(file: &File) -> io::Result<u64> {
     }
     let mut block = vec![0; 4096];
     let read = file.read_at(&mut block, at)?;
-    // A hole ends at a block boundary, and the punched part of the next block is zeros: skip them.
+    // The kernel frees only whole blocks. If the punched range ends inside a block, that block begins with zeros, so skip these zeros.
     Ok(at + block[..read].iter().take_while(|byte| **byte == 0).count() as u64)
 }

@@ -1,8 +1,8 @@
-//! Reads the logs of a service's tasks on this node as lines, ordered by time over all tasks.
+//! Reads the logs of a service's tasks on this node as lines, and merges the lines of all tasks in time order.
 //!
-//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for
-//! forgotten tasks whose logs are kept. It holds only one piece of each file in memory. Because it reads the disk, it runs
-//! on a helper thread (`Logs::on_disk`).
+//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
+//! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
+//! a helper thread (`Logs::on_disk`).
 
 use super::{
     KeptLog, Logs,
@@ -114,7 +114,7 @@ struct Cursor {
     /// The file offset of the first byte that is not in `piece` yet.
     offset: u64,
     piece: Vec<u8>,
-    /// How many bytes were deleted before this reader could read them. The next line that it returns reports this number.
+    /// How many bytes were deleted before this reader could read them. The reader reports this number in an extra line before it continues.
     missed: u64,
     looks: Vec<Look>,
     head: Option<Line>,
@@ -126,8 +126,8 @@ impl Cursor {
         let file = plain_file::open(&source.log)?;
         let (looks, begin) = (source.looks()?, file::begin(&file)?);
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
-        // Skip lines that ended before `since_ms`. Stop at the first look at or after `since_ms`, because later looks may have earlier
-        // times again if the clock was set back.
+        // Skip lines that ended before `since_ms`. A `Look` records how long the log was at a certain time. Stop at the first look at or
+        // after `since_ms`, because later looks may have earlier times again if the clock was set back.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
             // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
@@ -174,8 +174,8 @@ impl Cursor {
         }
         let mut piece = vec![0; PIECE];
         let read = self.file.read_at(&mut piece, self.offset)?;
-        // Find the log's beginning only after reading. While we read, the log's oldest part may have been deleted, and then we have read
-        // zeros.
+        // Find the log's beginning only after reading. The log's oldest part may be deleted during our read. In that case we have read
+        // zeros, and must discard them.
         let begin = file::begin(&self.file)?.min(length);
         if begin > self.offset {
             self.missed += begin - self.offset + self.piece.len() as u64;
@@ -187,7 +187,8 @@ impl Cursor {
         Ok(read > 0)
     }
 
-    /// The time of the first look at which the log was at least this long. The current time if there was no such look yet.
+    /// Returns the time of the first `Look` at which the log was at least `end` bytes long. Returns the current time if there is no such
+    /// look yet.
     fn time_of(&mut self, end: u64) -> io::Result<u64> {
         if self.looks.last().is_none_or(|look| look.length < end) {
             self.looks = self.source.looks()?;
@@ -197,7 +198,7 @@ impl Cursor {
     }
 }
 
-/// The offset at which the newest `lines` lines of the first `length` bytes begin.
+/// Returns the offset at which the last `lines` lines begin. Considers only the part of the file from offset `begin` to offset `length`.
 fn tail(file: &File, begin: u64, length: u64, lines: u32) -> io::Result<u64> {
     let (mut at, mut left) = (length, u64::from(lines));
     let mut piece = vec![0; PIECE];
@@ -242,7 +243,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = LogFile::in_folder(folder.path());
         let (long, many) = ("x".repeat(TASK_LOG_LINE_BYTES_MAX * 5 / 2), "a line\n".repeat(5_000));
-        // An unfinished line, a line longer than we show, and a clock that was set back.
+        // An unfinished line, a line above the maximum length, and a clock that was set back.
         let grown = [
             (10, "one\ntwo\n"),
             (20, "thr"),

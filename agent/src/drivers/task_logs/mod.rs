@@ -1,6 +1,7 @@
 //! The logs of this node's tasks: one folder for each task, `<number>.<service>`, with the files `log` and `times`.
 //!
-//! The runner's mover writes the logs. The daemon reads them. When tasks are forgotten, it deletes the oldest of their logs.
+//! The runner's mover writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten the task. The daemon
+//! keeps the newest of these logs and deletes the others.
 
 pub mod direct;
 pub mod file;
@@ -61,14 +62,14 @@ impl Logs {
     pub async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let turn = self.turn.acquire_arc().await;
         helpers::unblock(move || {
-            // The work holds the permit, not the caller: the caller may be dropped before the work is done.
+            // Move the permit into the closure, because the caller's future may be dropped before the work is done.
             let _turn = turn;
             work()
         })
         .await
     }
 
-    /// `None`: there are `limits::LOG_STREAMS_MAX` followers already.
+    /// Registers a reader that follows logs. Returns `None` if there are already `limits::LOG_STREAMS_MAX` such readers.
     pub fn follow(&self) -> Option<Follower> {
         self.followers.try_acquire_arc().map(|place| Follower { _place: place, pause: LOOK_FIRST })
     }
@@ -117,7 +118,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Waits until it is time to look for new lines again: soon, if the last look found some.
+    /// Waits before the next check for new lines. The pause is short if the last check found lines, and otherwise doubles up to `LOOK_MAX`.
     pub async fn wait(&mut self, found_some: bool) {
         self.pause = if found_some { LOOK_FIRST } else { (self.pause * 2).min(LOOK_MAX) };
         async_io::Timer::after(self.pause).await;

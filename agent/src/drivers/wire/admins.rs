@@ -11,8 +11,8 @@ use crate::model::{
 use proto::v1;
 use tonic::Status;
 
-/// Builds the request that asks the replica to add an administrator. The node that first received the call has already checked the
-/// certificate request.
+/// Builds the request that asks the replica to add an administrator. This function does not check the certificate request, because the node
+/// that first received the call has already done so.
 ///
 /// # Errors
 /// `invalid`: `by` cannot be decoded.
@@ -22,7 +22,8 @@ pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by }) })
 }
 
-/// The list of administrators as the API shows it. As long as the cluster keeps no list, every certificate is accepted.
+/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. The cluster then accepts
+/// administrators' certificates without a list entry, so `unlisted_until_ms` has its maximum value.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let Some(admins) = admins else { return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX } };
     let listed = admins.listed.into_iter().map(|admin| v1::Admin {

@@ -1,6 +1,6 @@
 //! Converts protobuf to `model`: requests, and the parts of other nodes' answers.
 //!
-//! Incoming data is parsed once, here. The code behind the services uses only the model's types.
+//! Incoming data is parsed once, here. The code that the gRPC services call uses only the model's types.
 
 use super::{
     projects,
@@ -25,14 +25,15 @@ use proto::v1;
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
-/// The request's id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
+/// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
 ///
 /// # Errors
 /// `invalid`, naming the field.
 pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKeys, Status>) -> Result<(RequestId, Op), Status> {
     use v1::write_request::Op as Wire;
     if request.client == 0 {
-        // 0 means that the caller has set no id. Two such callers would look like one caller that repeats its request.
+        // 0 means that the caller has not set a client id. If we accepted it, the requests of two such callers would look like one repeated
+        // request.
         return Err(refuse("invalid", "`client` cannot be 0: choose a random number once, and increase `sequence` with each write"));
     }
     let id = RequestId { client: request.client, sequence: request.sequence };

@@ -7,7 +7,7 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 
-/// `status --json`.
+/// Returns the output of `disco status --json`.
 pub fn status(status: &v1::Status) -> Value {
     json!({
         "cluster": {
@@ -34,17 +34,18 @@ pub fn status(status: &v1::Status) -> Value {
     })
 }
 
-/// What `cluster.nodes()` of a script returns.
+/// Returns the value that a script gets from `cluster.nodes()`.
 pub fn nodes(status: &v1::Status) -> Vec<Value> {
     status.nodes.iter().map(node).collect()
 }
 
-/// What `cluster.leader()` of a script returns: the node, or `null`.
+/// Returns the value that a script gets from `cluster.leader()`: the node, or `null`.
 pub fn leader(status: &v1::Status) -> Value {
     status.nodes.iter().find(|node| node.leader).map_or(Value::Null, node)
 }
 
-/// What `cluster.services()` of a script returns: its own project's services, under the names that the script uses.
+/// Returns the value that a script gets from `cluster.services()`. It lists only the services of the script's project, and their names have
+/// no project prefix.
 pub fn services_of(status: &v1::Status, project: &Project) -> Vec<Value> {
     let own = status.services.iter().filter(|service| project.owns(&service.name));
     let shortened = |service: &v1::Service| {

@@ -1,7 +1,7 @@
 //! Converts between protobuf and `model`, in both directions, writes the status as JSON, and defines how refusals are reported.
 //!
-//! The services (`api`) and the links to other nodes (`peers`) both use protobuf. This module has the code that both need, so that they do
-//! not import each other.
+//! The gRPC services (`api`) and the connections to other nodes (`peers`) both use protobuf. This module has the code that both need, so
+//! that they do not import each other.
 
 pub mod admins;
 pub mod from_proto;

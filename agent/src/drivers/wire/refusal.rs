@@ -1,4 +1,4 @@
-//! How a node reports a refusal: a gRPC status, a message for people, and a stable code for programs in the metadata `disco-code`.
+//! How a node reports a refusal: a gRPC status, a message for the user, and a stable code for programs in the metadata `disco-code`.
 
 use crate::model::{ids::NodeId, query::Answer};
 use tonic::{Code, Status, metadata::MetadataMap, metadata::MetadataValue};
@@ -19,7 +19,7 @@ pub fn invalid(field: &str, value: &str) -> Status {
     refuse("invalid", format!("`{field}` cannot be `{shown}`"))
 }
 
-/// The refusal if the replica's answer does not fit the request, which only a bug can cause.
+/// Builds the refusal for an answer of the replica that does not match the request. Only a bug can cause such an answer.
 pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
@@ -29,18 +29,19 @@ pub fn unformed(node: NodeId) -> Status {
     refuse("unformed", format!("node {node} belongs to no cluster yet"))
 }
 
-/// Reads the node's id from such a refusal.
+/// Reads the node's id from a refusal that `unformed` built.
 pub fn unformed_id(status: &Status) -> Option<NodeId> {
     status.message().split(' ').nth(1)?.parse().ok()
 }
 
-/// The code of a status; empty if the status has none, because the transport created it.
+/// Returns the `disco-code` of a status. The result is empty if the status has no such code, which means that the transport layer created
+/// the status.
 pub fn code_of(status: &Status) -> &str {
     status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
-/// Metadata key that marks a refusal as concerning the forwarding node, not the original caller: the forwarding node is no longer a
-/// manager. The caller can ask another node.
+/// Metadata key for refusals of forwarded requests. It means that the request was refused only because the node that forwarded it is no
+/// longer a manager. The original caller is not at fault, and can ask another node.
 const OF_FORWARDING_NODE: &str = "disco-messenger";
 
 /// Marks a refusal as concerning the forwarding node.
@@ -53,7 +54,8 @@ pub fn is_of_forwarding_node(status: &Status) -> bool {
     status.metadata().contains_key(OF_FORWARDING_NODE)
 }
 
-/// Converts an answer that does not carry the result: a refusal, or a result that the request did not ask for.
+/// Converts an answer to an error status. Call this if the answer is not the expected result, that is, if it is a refusal or a result of
+/// the wrong type.
 pub fn into_status(answer: Answer) -> Status {
     match answer {
         Answer::Refused { code, why } => refuse(code, why),

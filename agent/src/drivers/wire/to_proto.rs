@@ -1,4 +1,4 @@
-//! Converts `model` to protobuf: answers, and what this node sends to others.
+//! Converts `model` to protobuf: answers to requests, and the messages that this node sends to other nodes.
 
 use super::{admins, projects, tokens};
 use crate::model::{
@@ -307,14 +307,14 @@ fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {
     v1::OpenPorts { ports: ports.into_iter().map(|OpenPort { port, udp }| v1::OpenPort { port: port.into(), udp }).collect() }
 }
 
-/// `why`: the reason why the leader cannot call the node, if it cannot.
+/// Marks the node as unreachable if `why` is set. `why` is the reason why the leader cannot connect to the node.
 fn with_reach(node: v1::Node, why: Option<&String>) -> v1::Node {
     let Some(why) = why else { return node };
     let state = if node.state == NodeState::Ready.as_str() { UNREACHABLE.to_owned() } else { node.state };
     v1::Node { state, reason: why.clone(), cannot_be_called: true, ..node }
 }
 
-/// Converts a node's record. Managers are the nodes that vote; a learner still counts as a worker.
+/// Converts a node's record. Managers are the nodes that vote; a Raft learner does not vote yet, so it is shown as a worker.
 fn node(
     record: NodeRecord,
     leader: Option<NodeId>,

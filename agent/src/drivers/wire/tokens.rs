@@ -12,7 +12,7 @@ pub fn create(role: Role, create: &v1::TokenCreate) -> Op {
     Op::TokenCreate { role, ttl_ms: create.ttl_ms, uses: create.uses, labels }
 }
 
-/// Information about a token. The secret is missing: it is not stored.
+/// Describes a token. The result does not include the token's secret, because the cluster does not store it.
 pub fn info(token: TokenRecord) -> v1::TokenInfo {
     v1::TokenInfo {
         id: token.id,

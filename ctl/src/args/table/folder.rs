@@ -96,7 +96,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
     },
 ];
 
-/// These are in a separate list, because `--help` shows them after the commands that people need more often.
+/// These commands are in a separate list, because `--help` shows them after the more frequently used commands.
 pub const LAST: &[Spec] = &[
     Spec {
         words: &["backup"],

@@ -81,12 +81,13 @@ pub enum CaCommand {
     Ls {
         stale: bool,
     },
-    /// `name`: the administrator's name, or the id from a certificate that `disco ca ls` does not list.
+    /// `name`: the administrator's name. If `disco ca ls` does not list the administrator, `name` is the id in the administrator's
+    /// certificate.
     Revoke {
         name: String,
         yes: bool,
     },
-    /// `force`: after `wait_ms`, continue without the nodes that do not answer. They must join again.
+    /// `force`: after `wait_ms`, continue without the nodes that do not answer. Those nodes must join the cluster again.
     Rotate {
         force: bool,
         wait_ms: u64,

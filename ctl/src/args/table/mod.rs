@@ -1,7 +1,8 @@
-//! The table of all commands. Add a command only when it works.
+//! The table of all commands. Add a command to the table only after it is implemented and works.
 //!
-//! Each file has the commands for one topic: their rows, what the parser returns for them, and tests. This file has their order in
-//! `--help`, the flags that they share, and the functions that find a command.
+//! Each file in this folder covers one topic. It has the table rows of that topic's commands, the types that the parser returns for them,
+//! and tests. This file has the order of the commands in `--help`, the flags that several commands share, and the functions that find a
+//! command.
 
 mod folder;
 mod images;
@@ -49,7 +50,7 @@ pub enum Command {
         file: String,
         eject: bool,
     },
-    /// `take_over`: the id of the cluster that another folder has made and that this folder takes over.
+    /// `take_over`: the id of a cluster that was created from another project folder. This folder takes control of that cluster.
     Bootstrap {
         yes: bool,
         take_over: Option<String>,
@@ -69,7 +70,7 @@ pub enum Command {
     UpgradeFinish {
         yes: bool,
     },
-    /// `consent`: the cluster's name. A person types it to confirm that the lost managers never come back.
+    /// `consent`: the cluster's name. The user types it to confirm that the lost managers never come back.
     Recover {
         consent: Option<String>,
     },
@@ -105,12 +106,12 @@ pub enum Command {
         listen: Option<SocketAddr>,
         health: Option<SocketAddr>,
     },
-    /// `port`: 0 for any free one. `open`: open a browser.
+    /// `port`: the port to listen on, or 0 for any free port. `open`: open a browser.
     Ui {
         port: u16,
         open: bool,
     },
-    /// `local`: the port of this machine; 0 for any free one.
+    /// `local`: the port on this machine, or 0 for any free port.
     Forward {
         service: String,
         port: u16,
@@ -120,7 +121,7 @@ pub enum Command {
         from: String,
         to: String,
     },
-    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` has one.
+    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs in a terminal.
     Exec {
         task: String,
         command: Vec<String>,
@@ -232,7 +233,7 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
     .flatten()
 }
 
-/// Commands that the completion scripts run, not people.
+/// Commands that only the completion scripts run. `--help` does not list them.
 const HIDDEN: &[Spec] = &[Spec {
     words: &["__names"],
     operands: &[needs("KIND")],

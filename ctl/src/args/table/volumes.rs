@@ -37,7 +37,7 @@ pub enum VolumeCommand {
         node: String,
         yes: bool,
     },
-    /// `restore --from`.
+    /// `disco volume restore --from`: replaces the volume's data with the files of a local folder.
     Refill {
         name: String,
         from: String,

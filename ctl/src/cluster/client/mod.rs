@@ -1,7 +1,7 @@
 //! Sends requests to the cluster's managers. The client tries their addresses one after the other until a manager answers, within a time
 //! limit.
 //!
-//! TLS accepts only the managers that the folder knows, so each answer comes from one of them. The folder learns of other managers,
+//! TLS accepts only the managers that the folder knows, so each answer comes from a known manager. The folder learns of other managers,
 //! addresses and certificate authorities only from these answers.
 //!
 //! Each write has a client id and a sequence number, with which the cluster recognises a repeated write and applies it only once. So the
@@ -63,11 +63,11 @@ pub enum CallError {
     Unanswered { tried: Vec<(String, String)>, remedy: Remedy },
 }
 
-/// What a person can do if no node answers.
+/// What the user can do if no node answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     Start,
-    /// A node can be reached, but it rejects our certificate, or we reject the node's.
+    /// A node can be reached, but the node rejects our certificate, or we reject the node's certificate.
     Certificate,
     /// A manager can be reached, but this folder does not know it.
     Managers,
@@ -138,13 +138,13 @@ impl CallError {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Roster {
     pub ids: Vec<NodeId>,
-    /// The addresses, in the order in which to try them: the leader's first, those of lost nodes last.
+    /// The addresses, in the order in which to try them. The leader comes first, and lost nodes come last.
     pub addresses: Vec<String>,
 }
 
 impl Roster {
-    /// Each member of the Raft group has the cluster's keys, so learners count as managers, too. If the node that answered
-    /// knows no leader, the result is empty: the managers may have changed since.
+    /// Lists the managers in `status`. Raft learners count as managers, too, because each member of the Raft group has the cluster's keys.
+    /// If the node that answered knows no leader, its list of managers may be out of date, so the result is empty.
     pub fn of(status: &v1::Status) -> Roster {
         let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.member != 0 && !node.address.is_empty()).collect();
         if status.leader.is_none() {
@@ -167,7 +167,8 @@ pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
 /// The addresses at which a client outside the provider's network reaches these managers. `None`: the leader does not know all of these
 /// addresses yet.
 ///
-/// The cluster's own address is in the list even if a worker has it now, because it is the only address that never changes.
+/// The list also contains the cluster's public address, even if that address is attached to a worker now, because it is the only address
+/// that never changes.
 fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
     let of_managers: Option<Vec<String>> = managers.iter().map(|id| status.public_node_addresses.get(&id.to_string()).cloned()).collect();
     let lacks_own = status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
@@ -337,8 +338,8 @@ impl Client {
         self.call_for(ATTEMPT_MAX, worth_another_try, attempt).await
     }
 
-    /// `again`: whether to repeat the request after this error. A request with a longer limit than `ATTEMPT_MAX` is not
-    /// repeated after a timeout, because its outcome is unknown.
+    /// Tries `attempt` at each address until a node answers. `again` decides whether an error allows another attempt. If `attempt_max` is
+    /// longer than `ATTEMPT_MAX`, the request is not repeated after a timeout, because the node may have carried it out.
     async fn call_for<T, F>(
         &mut self,
         attempt_max: Duration,

@@ -1,9 +1,9 @@
-//! Connects to managers of earlier releases. Their certificates do not say that they are managers, but they can prove it: only
-//! managers have the key of the cluster's CA.
+//! Connects to managers of earlier releases. The certificate of such a manager does not state its role. The manager can still prove its
+//! role, because only managers have the key of the cluster's CA.
 //!
-//! The client makes a new key and asks the node to sign an administrator's certificate for it. A worker that pretends to be a
-//! manager cannot sign the certificate, and no manager signs it for a worker. After this proof, the client discards the key and
-//! sends its requests over the same connection.
+//! The client makes a new key and asks the node to sign an administrator's certificate for it. A worker that pretends to be a manager
+//! cannot sign this certificate. The worker cannot get the signature from a manager either, because managers refuse that request from
+//! workers. After this proof, the client discards the key and sends its requests over the same connection.
 
 use super::{Client, Key};
 use agent::drivers::pki::{self, Expected, Managers, Subject, Trust};

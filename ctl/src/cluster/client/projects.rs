@@ -1,7 +1,7 @@
 //! Requests about one project.
 //!
-//! Requests for the keys and modules of the first project use separate messages. Nodes of an older release, which know only one project,
-//! understand these messages.
+//! Requests for the keys and modules of the first project use their own message types, which name no project. Nodes of an older release
+//! know only one project, and understand only these message types.
 
 use super::{CallError, Client};
 use agent::model::project::Project;
@@ -28,8 +28,8 @@ impl Client {
         answer.map_err(explained)
     }
 
-    /// Checks that the cluster supports several projects, unless `project` is the first one. Call this before a request that an older
-    /// release would wrongly apply to its only project.
+    /// Checks that the cluster supports several projects. Skips the check if `project` is the first project. An older release would ignore
+    /// the project in some requests, and apply them to its only project. So call this function before sending such a request.
     ///
     /// # Errors
     /// The cluster knows only one project, or no node answers.

@@ -16,7 +16,7 @@ use tonic::{Code, Status, Streaming};
 const PLAN_MAX: Duration = Duration::from_secs(130);
 /// Limit for a request that sends a program to a node.
 const PROGRAM_MAX: Duration = Duration::from_secs(300);
-/// Limit for a request for which a node asks a registry.
+/// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const EVAL_MAX: Duration = Duration::from_secs(310);
 
@@ -77,7 +77,7 @@ impl Client {
         .map(drop)
     }
 
-    /// Opens a stream that sends the answer now and after each change.
+    /// Opens a stream on which the node sends the answer to `query` now and after each change.
     pub async fn watch(&mut self, stale: bool, query: read_request::Query) -> Result<Streaming<v1::ReadReply>, CallError> {
         let request = v1::ReadRequest { stale, query: Some(query) };
         self.call(|mut grpc| {
@@ -145,8 +145,8 @@ impl Client {
         .await
     }
 
-    /// Opens a connection to a port of a task. `start` names the task and the port. As for `push_image`, put nothing into `pieces` before
-    /// the first reply.
+    /// Opens a connection to a port of a task. `start` names the task and the port. Put nothing into `pieces` before the first reply,
+    /// because the client may repeat the request until then.
     pub async fn tunnel(
         &mut self,
         start: &v1::TunnelPiece,
@@ -159,7 +159,8 @@ impl Client {
         .await
     }
 
-    /// Inspects or changes the data of a volume, as `ask` says. As for `push_image`, put nothing into `inputs` before the first reply.
+    /// Inspects or changes the data of a volume, as `ask` specifies. Put nothing into `inputs` before the first reply, because the client
+    /// may repeat the request until then.
     pub async fn volume(
         &mut self,
         ask: v1::VolumeAsk,
@@ -214,8 +215,8 @@ impl Client {
         .await
     }
 
-    /// Gets a certificate for the key of this certificate request. `name`: the name of a new administrator. `deploy`: the
-    /// certificate may only apply this project.
+    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator. `deploy`: if set,
+    /// the certificate's holder may only plan and apply this project.
     pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, deploy: Option<&Project>) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (name, deploy) = (name.to_owned(), deploy.map(|project| project.name().to_owned()));

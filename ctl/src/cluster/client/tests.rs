@@ -23,8 +23,8 @@ pub struct FalseNode {
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
-    /// The statuses that each stream sends, in order. After a `None`, the stream stays open and sends nothing. Without a `None`, the stream
-    /// ends after the last status.
+    /// One list for each watch stream, with the statuses that the stream sends, in order. After a `None`, the stream stays open and sends
+    /// nothing. Without a `None`, the stream ends after the last status.
     pub streams: Arc<Mutex<VecDeque<Vec<Option<v1::Status>>>>>,
     /// If set, the node signs administrators' certificates with this CA.
     pub authority: Arc<Mutex<Option<Authority>>>,
@@ -162,7 +162,7 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
     }))
 }
 
-/// The result of a write from a folder that knows one address, at which `server` listens.
+/// Starts `node` with the TLS identity `server`, and sends it a write with the identity `folder`. Returns the result of the write.
 fn write_to(server: &Arc<Trust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
@@ -201,7 +201,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
         Older,
     }
     let (unproven, unknown) = (Some("does not prove that it is a manager"), Some("is not one of the managers that this folder knows"));
-    // The server is node 1. A folder without managers was written by an earlier release.
+    // The server is node 1. An empty list of managers means that an earlier release wrote the folder.
     for (who, managers, refused) in [
         (Is::Manager, &[1, 2][..], None),
         (Is::Manager, &[], None),

@@ -1,4 +1,4 @@
-//! Completes what a person types in `disco repl`: JavaScript names, members of `cluster`, and names of services and nodes.
+//! Completes what the user types in `disco repl`: JavaScript names, members of `cluster`, and names of services and nodes.
 
 use agent::model::project::Project;
 use proto::v1;

@@ -1,7 +1,8 @@
 //! The variables of `disco repl`.
 //!
-//! The leader evaluates each line by itself and keeps nothing. So `disco` keeps the values of variables, and sends those that a line uses
-//! along with the line. A value that JSON cannot express, like a function, is declared again with the line that the person typed.
+//! The leader evaluates each line by itself and keeps nothing. So `disco` keeps the values of variables, and sends each line together with
+//! the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original line
+//! that declared the variable.
 
 use crate::folder::modules::tokens::{Token, Tokens};
 use serde_json::{Map, Value};
@@ -29,13 +30,14 @@ struct Variable {
 pub struct Asked {
     pub text: String,
     line: String,
-    /// The variables that the line declares or changes. Empty: the leader's answer is the line's value.
+    /// The variables that the line declares or changes. If there are none, the leader answers with the line's value. Otherwise the leader
+    /// answers with the values of these variables.
     names: Vec<String>,
     /// The line is an assignment, which has a value.
     assigns: bool,
 }
 
-/// What to tell the person about a line that declares variables.
+/// What to print for a line that declares variables.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Kept {
     /// The value of an assignment.
@@ -73,7 +75,7 @@ impl Variables {
         Asked { text, line, names, assigns }
     }
 
-    /// Takes the leader's answer to a line that declares variables.
+    /// Stores the variables that a line has declared or changed, using the values in the leader's answer.
     ///
     /// # Errors
     /// The values are too long to be kept.
@@ -140,8 +142,8 @@ fn declared(tokens: &[Token]) -> Vec<String> {
         _ => return Vec::new(),
     }
     let (mut names, mut depth) = (Vec::new(), 0);
-    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer declare
-    // nothing.
+    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer are not
+    // declarations.
     let mut value: Option<i32> = None;
     for token in rest {
         match token {

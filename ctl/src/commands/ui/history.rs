@@ -20,8 +20,8 @@ pub struct History {
 struct Counters<const N: usize>(BTreeMap<[String; N], u64>);
 
 impl<const N: usize> Counters<N> {
-    /// How much a counter has grown. After a restart, a node counts from 0 again. The first reading gives 0, because it covers the time
-    /// before `disco ui` started.
+    /// How much a counter has grown. After a restart, a node counts from 0 again. For the first reading of a counter, the result is 0,
+    /// because that reading covers the time before `disco ui` started.
     fn growth(&mut self, key: [&String; N], count: u64) -> u64 {
         let before = self.0.insert(key.map(String::clone), count).unwrap_or(count);
         count.checked_sub(before).unwrap_or(count)

@@ -1,4 +1,4 @@
-//! `disco ui`: the cluster in the person's browser.
+//! `disco ui`: shows the cluster in the user's browser.
 //!
 //! This process reads the cluster's state and serves one page, so the nodes need no web server. The page is at an address with a random
 //! part, because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content
@@ -65,7 +65,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
     Ok(Exit::Done)
 }
 
-/// Opens the person's browser, if this machine has a desktop. Otherwise the person uses the printed address.
+/// Opens the user's browser, if this machine has a desktop. Otherwise the user has to open the printed address.
 fn open(url: &str) {
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     if has_desktop {
@@ -78,7 +78,7 @@ fn open(url: &str) {
 struct Cluster {
     status: v1::Status,
     usage: v1::UsageReply,
-    /// The processor times in the measurement before `usage`, and those in `usage`.
+    /// The processor times of the previous measurement and of the current measurement (`usage`).
     times: Option<(top::Times, top::Times)>,
     history: History,
     /// Why the cluster did not answer last time.
@@ -95,7 +95,7 @@ impl Cluster {
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
     }
 
-    /// `since_ms`: the newest point that the page has.
+    /// `since_ms`: the time of the newest chart point that the page already has.
     fn to_json(&self, since_ms: u64) -> Value {
         let usage = self.times.as_ref().map(|(before, now)| top::to_json(&self.usage, now, before));
         let links = self.usage.nodes.iter().flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
@@ -139,8 +139,8 @@ impl Ui {
         page
     }
 
-    /// The newest lines of a service, and then each new one, as JSON. The answer ends when the node that sends them fails; then the page
-    /// asks again.
+    /// Streams the newest log lines of a service as JSON, followed by each new line. The stream ends if the node that sends the lines
+    /// fails. The page then requests a new stream.
     async fn logs(&self, service: &str) -> Answer {
         let request = v1::LogsRequest { service: service.into(), follow: true, tail: LOG_LINES, ..Default::default() };
         let opened =

@@ -1,10 +1,11 @@
 //! `disco upgrade`: replaces the program of the nodes (`discod`), one node after the other.
 //!
-//! Workers come first and the leader last. Each node tries the program, and this command confirms that it works. Without a confirmation the
-//! node returns to its old program by itself (`node.rs`). Then the upgrade stops, and all other nodes keep their present program. After an
-//! interruption, run the command again: it continues.
+//! Workers come first and the leader last. Each node runs the new program on trial, and this command confirms to the node that the program
+//! works. Without a confirmation the node returns to its old program by itself (`node.rs`). Then the upgrade stops, and all other nodes
+//! keep their present program. After an interruption, run the command again: it continues.
 //!
-//! On installed machines, the process that runs the tasks belongs to root. Its program is replaced at the end (`runner.rs`).
+//! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
+//! program is replaced at the end (`runner.rs`).
 
 mod node;
 mod runner;
@@ -43,7 +44,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let mut programs = Programs::new(&session, &wish);
     let (mut steps, mut seen) = (Vec::new(), Vec::new());
     // A node that does not accept connections must not block the upgrade of the others. Such a node may run an older release, which cannot
-    // open the connection itself.
+    // connect to a manager to receive the upgrade's requests.
     let mut skipped = Vec::new();
     let mut skip = |node: &v1::Node, failure: Failure| {
         progress.line(failure.in_one_line());
@@ -70,7 +71,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
                 ended += 1;
                 continue;
             }
-            // An upgrade has stopped halfway: this node still runs the program to which the others return.
+            // An upgrade has stopped halfway: this node was never upgraded, so it still runs the program to which the other nodes now
+            // return.
             true if befores.contains(&runs.sha256) => {
                 progress.line(format!("{} already runs the previous program", node.name));
                 wanted.push(runner::Wanted { node: node.clone(), sha256: runs.sha256, program: None });

@@ -1,7 +1,8 @@
 //! Replaces the program of one node. The node tries the new program, and this command tells the node whether the program works.
 //!
-//! The program works if the node runs it, hears a leader and computes the same state as another manager, and if the node's tasks kept
-//! running. Without a confirmation in time, the node returns to its old program by itself, even if this command was interrupted.
+//! The program works if four conditions hold: the node runs the program, the node has contact with a leader, the node computes the same
+//! state as another manager, and the node's tasks kept running. Without a confirmation in time, the node returns to its old program by
+//! itself, even if this command was interrupted.
 
 use super::WHAT;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -54,8 +55,8 @@ async fn ask(client: &mut Client, node: &v1::Node, step: &str, sha256: &str) -> 
     client.program(asked).await
 }
 
-/// Lets a node try a program, and confirms it if it works. Returns the reason if the node's state could not be
-/// compared with another manager's.
+/// Lets a node try a program, and confirms the program to the node if the program works. Returns the reason if the node's state could not
+/// be compared with another manager's.
 ///
 /// # Errors
 /// The program does not work, or the node cannot be asked.
@@ -172,7 +173,7 @@ async fn check_program(
     let not_compared = compare_states(client, node, until).await?;
     async_io::Timer::at(followed + TASKS_TOLD).await;
     let Ok(status) = client.status(false).await else { return Err(Verdict::Fails("the cluster does not answer any more".into())) };
-    // Ignore tasks that must not run on this node any more: they say nothing about the program.
+    // Ignore tasks that the cluster no longer wants on this node, because they end even if the program works.
     let mut wanted = status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.node == node.id && task.wanted);
     match wanted.find(|task| tasks.get(&task.id).is_some_and(|pid| task.pid != *pid)) {
         Some(task) => Err(Verdict::Fails(format!("the process of task {} ended", task.id))),
@@ -180,7 +181,7 @@ async fn check_program(
     }
 }
 
-/// Waits until the node runs the program and hears a leader.
+/// Waits until the node runs the program and has contact with a leader.
 async fn until_it_leads_or_follows(client: &mut Client, node: &v1::Node, target: &Target, until: Instant) -> Result<(), Verdict> {
     let mut last = "the node does not answer".to_owned();
     loop {
@@ -197,8 +198,7 @@ async fn until_it_leads_or_follows(client: &mut Client, node: &v1::Node, target:
     }
 }
 
-/// Checks that the new program computes the same state from the same log as another manager's program. Returns the reason if the
-/// states cannot be compared.
+/// Checks that this node and another manager compute the same state from the same log. Returns the reason if the states cannot be compared.
 async fn compare_states(client: &mut Client, node: &v1::Node, until: Instant) -> Result<Option<String>, Verdict> {
     let Ok(status) = client.status(false).await else { return Err(Verdict::Fails("the cluster does not answer any more".into())) };
     let is_manager = |other: &&v1::Node| other.member != 0 && other.state == "ready";

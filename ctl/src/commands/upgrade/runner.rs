@@ -17,12 +17,12 @@ use std::rc::Rc;
 pub struct Wanted {
     pub node: v1::Node,
     pub sha256: String,
-    /// `None`: the program from before the last upgrade, of which root has a copy.
+    /// `None` when returning to the program from before the last upgrade. Root has a copy of that program on the machine.
     pub program: Option<Rc<Program>>,
 }
 
-/// Replaces the runner's program on each node where the runner belongs to root and does not run the wanted program. If that fails on a
-/// node, continues with the others.
+/// Replaces the program of each runner that belongs to root and still runs another program than the wanted one. If that fails on a node,
+/// continues with the others.
 ///
 /// # Errors
 /// The program was not replaced everywhere.

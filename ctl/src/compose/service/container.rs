@@ -131,7 +131,8 @@ fn security(service: &mut Service) -> Result<(), String> {
     let Some(node) = service.get("security_opt") else { return Ok(()) };
     for (place, text) in node.texts()? {
         let option = text.text.replace('=', ":");
-        // Disco uses neither AppArmor nor SELinux, and does not forbid new privileges. So these options are already satisfied.
+        // Disco uses neither AppArmor nor SELinux, and does not forbid new privileges. So an option that turns off or configures one of
+        // these features needs no warning.
         let is_satisfied = option.starts_with("label:") || option == "apparmor:unconfined" || option == "no-new-privileges:false";
         if !is_satisfied {
             service.shared.notes.warn(place, format!("`security_opt: {option}` of `{}` has no effect", service.name));

@@ -1,4 +1,5 @@
-//! The number of copies, where they run, and what happens when they end or change.
+//! Converts the Compose fields that set the number of copies of a service, the nodes on which the copies run, and how they are restarted
+//! and updated.
 
 use super::Service;
 use super::container::{restart, size};
@@ -46,8 +47,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     copies(service)
 }
 
-/// Refuses several copies of a service with a named volume: the volume is on one node, and only one task may write to it. Gives a single
-/// copy the service's name as its host name.
+/// Refuses several copies of a service with a named volume: the volume is on one node, and only one task may write to it. If the service
+/// has only one copy, sets the host name of that copy to the service's name.
 fn copies(service: &mut Service) -> Result<(), String> {
     let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
     let volume = service.options.get("volumes").and_then(|volumes| {

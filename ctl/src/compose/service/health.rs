@@ -29,8 +29,9 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             "interval" => _ = health.insert("every".into(), duration(value.duration_ms()?)),
             "timeout" => _ = health.insert("timeout".into(), duration(value.duration_ms()?)),
             "retries" => _ = health.insert("failures".into(), json!(value.number::<u32>()?)),
-            // If checks still fail after this period, Compose only counts the failures, but Disco ends the task. So ignore a period that is
-            // not longer than `GRACE_MS`: Disco must not end a database that is still creating its files.
+            // If checks still fail after this period, Compose only marks the container as unhealthy, but Disco ends the task. A short
+            // period could therefore end a database that is still creating its files. So use the period only if it is longer than Disco's
+            // default, `GRACE_MS`.
             "start_period" => match value.duration_ms()? {
                 0..=GRACE_MS => {}
                 ms => _ = health.insert("grace".into(), duration(ms)),
@@ -60,8 +61,8 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
     }
 }
 
-/// Everybody who can use the cluster can see the command of a check. So if it contains private values, the whole command becomes a secret,
-/// and the check runs it from a variable.
+/// Everybody who can use the cluster can see the command of a check. So if the command contains private values, the whole command becomes a
+/// secret. The container gets that secret in an environment variable, and the check runs the variable's content.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();

@@ -1,7 +1,7 @@
 //! Turns a service of a Compose file into the declaration of a service. Each file in this folder handles one group of fields.
 //!
 //! `FIELDS` has every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
-//! service would not work without it. It causes a warning if the service would only work differently.
+//! service would not work without it. If the service would still work, but differently, the field causes only a warning.
 
 mod container;
 mod deploy;
@@ -20,7 +20,7 @@ use agent::model::spelling::nearest;
 use serde_json::{Map as Options, Value as Json};
 use std::path::{Path, PathBuf};
 
-/// What a field of a service does here.
+/// How Disco treats a field of a Compose service.
 enum Effect {
     Read,
     /// The field has no effect, and the service works as intended without it.
@@ -135,7 +135,7 @@ pub struct Shared<'a> {
     pub top: &'a Map,
     pub variables: &'a Variables,
     pub read: ReadText<'a>,
-    /// The services that are started: those without a profile, and those with an active one.
+    /// The services to start. A service is started if it has no profile, or if one of its profiles is active.
     pub active: &'a [String],
     pub notes: &'a Notes,
     pub secrets: &'a Secrets,
@@ -224,7 +224,8 @@ impl<'a> Service<'a> {
         all.get(name).ok_or_else(|| place.error(format!("`{name}` is not defined in `{section}`")))
     }
 
-    /// How the declaration names a path: `./data` is beside cluster.js, and `/srv/data` belongs to the node.
+    /// Converts a path in the Compose file to the path for the declaration. In the result, `./data` is relative to the folder of
+    /// cluster.js, and `/srv/data` is a path on the node.
     fn path(&self, given: &str, place: &Place) -> Result<String, String> {
         let mut path = place.file.folder.join(given);
         if let Some(rest) = given.strip_prefix('~').filter(|rest| rest.is_empty() || rest.starts_with('/')) {

@@ -13,7 +13,7 @@ struct Mount {
     /// Empty: a volume without a name.
     source: String,
     target: String,
-    /// `None`: the source says whether this is a volume or a folder.
+    /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a volume or a folder.
     kind: Option<String>,
     read_only: bool,
 }
@@ -160,7 +160,7 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>
             _ => {}
         }
     }
-    // An external volume exists before the stack, so its name does not begin with that of the stack.
+    // An external volume exists before the stack, so its name does not get the stack's name as a prefix.
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {

@@ -51,7 +51,7 @@ fn mode(service: &mut Service) -> Result<bool, String> {
             service.set("network", "host");
             return Ok(true);
         }
-        // In Docker's default network, containers cannot find each other by name. Here they can, which does no harm.
+        // In Docker's default network, containers cannot find each other by name. In Disco they can, which does no harm.
         "bridge" | "default" => return Ok(false),
         "none" => "each container has a network",
         _ => "containers do not share their networks",
@@ -107,7 +107,7 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
                 let why = format!("the network `{name}` is not supported: containers have no address in the network of their node");
                 return Err(value.place.error(format!("{why}; `network_mode: host` uses the node's address")));
             }
-            // Each network includes all nodes, so these options change nothing.
+            // In Disco, each network spans all nodes, so these options change nothing.
             "driver" | "attachable" | "enable_ipv4" | "enable_ipv6" => {}
             option if option.starts_with("x-") => {}
             "internal" if !value.boolean()? => {}

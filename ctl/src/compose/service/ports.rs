@@ -97,7 +97,7 @@ fn long(node: &Node) -> Result<Published<'_>, String> {
             "published" if !value.string()?.is_empty() => port.outside = Some(ports()?),
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
-            // `mode` is for Docker Swarm; the others are descriptions.
+            // `mode` is for Docker Swarm; `name` and `app_protocol` are only descriptions.
             _ => {}
         }
     }

@@ -18,8 +18,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             match (pair.value, service.shared.variables.get(&pair.name)) {
                 (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
                 (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes its value from the variables that `disco` knows. This variable is not set there, so the
-                // container does not get it.
+                // An entry without a value takes its value from the variables that `disco` knows. `disco` has no variable of this name, so
+                // the container does not get it.
                 (None, None) => environment.remove(&pair.name),
             };
         }
@@ -54,8 +54,8 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         service.shared.notes.warn(place, "an empty `command` has no effect: the image's command runs");
         command = None;
     }
-    // Only `command` can have secrets. So move all words of `entrypoint` but the first one to `command`: the container runs the words of
-    // both as one command line.
+    // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its first word, and move its other words to the
+    // start of `command`. The command line stays the same, because the container runs `entrypoint` followed by `command`.
     if let Some((place, words)) = &mut entrypoint
         && words.iter().any(Text::is_private)
     {

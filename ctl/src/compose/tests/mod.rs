@@ -1,11 +1,13 @@
-//! Runs the tables in this folder: what each form of the Compose specification becomes.
+//! Runs the test cases in the `.txt` files of this folder. They check how each form of the Compose specification is converted.
 //!
-//! An empty line ends a case. A case is the text of a Compose file, or only the fields of its service `app`, and then what must come out:
-//! - `=>` the declaration; for a whole file, one line for each service. Options that `app` has even without these fields are left out.
+//! An empty line ends a case. A case begins with the text of a whole Compose file, or with only the fields of a service named `app`. The
+//! expected results follow:
+//! - `=>` the declaration; for a whole file, one line for each service. If the case has only fields, the result omits the default options
+//!   of `app`.
 //! - `$$` a secret and its value
-//! - `??` a warning, and `!!` the error. Both begin with the number of a line in the case, or with another file and its line.
+//! - `??` a warning, and `!!` the error. Both begin with a line number in the case, or with `FILE:LINE` for another file.
 //!
-//! A line `-- NAME` begins another file of the case. The file `environment` has the variables of `disco`.
+//! A line `-- NAME` begins another file of the case. The file `environment` lists the environment variables of `disco`.
 
 mod stacks;
 
@@ -70,7 +72,7 @@ impl<'a> Case<'a> {
         read(Path::new("/project"), FILE, environment.collect(), &text_of)
     }
 
-    /// A message with the line of the case in place of `s.yaml:LINE`.
+    /// Replaces the prefix `s.yaml:LINE` of a message with the line number inside the case.
     fn message(&self, text: &str) -> String {
         let Some((line, why)) = text.strip_prefix("s.yaml:").and_then(|rest| rest.split_once(':')) else { return text.to_owned() };
         let before = if self.is_whole_file() { 0 } else { 2 };

@@ -1,4 +1,4 @@
-//! Reads the stacks in `ctl/tests/stacks/`, whose first lines say what must be true of them.
+//! Tests the Compose files in `ctl/tests/stacks/`. A comment at the top of each file describes the expected result.
 
 use crate::compose::{Stack, read, script::one_line};
 use std::collections::BTreeMap;

@@ -1,6 +1,6 @@
-//! The module `disco/env`: variables of the person who runs `disco apply`, for cluster.js.
+//! The module `disco/env`: gives cluster.js the environment variables of the user who runs `disco apply`.
 //!
-//! Only the variables that a script imports by name are sent: others may be secret.
+//! `disco` sends only the variables that a script imports by name, because other variables may be secret.
 
 use super::imports;
 use crate::terminal::message::Failure;

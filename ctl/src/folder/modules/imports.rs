@@ -1,7 +1,7 @@
 //! Finds the modules that a source text imports, without running it or parsing all of it.
 //!
-//! This does not find a computed `import(name)`. If `disco` has not sent that module, the import fails on the leader, with an error that
-//! names the module.
+//! The search misses an `import(name)` whose argument is computed at run time. If `disco` has not sent the module for another reason, the
+//! import fails on the leader, with an error that names the module.
 
 use super::tokens::{Token, Tokens};
 
@@ -43,8 +43,7 @@ pub fn imports(source: &str) -> Vec<Import> {
 
 /// The names that the source imports from one module.
 ///
-/// # Errors
-/// The line of an import that does not list its names, like `import * as all`.
+/// # Errors Returns the line number of an import that does not list its names, like `import * as all`.
 pub fn names(source: &str, module: &str) -> Result<Vec<String>, usize> {
     let (mut names, mut clause) = (Vec::new(), Vec::new());
     for (line, token) in Tokens::new(source) {

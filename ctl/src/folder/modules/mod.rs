@@ -34,10 +34,10 @@ const NAMED: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Modules {
-    /// The source text of each module, by its path inside the folder or its built-in name (`disco/env`). A Compose file is a module that
-    /// declares its services.
+    /// The source text of each module. The key is the module's path inside the folder, or its built-in name (`disco/env`). A Compose file
+    /// is converted to a JavaScript module that describes the file's services.
     pub texts: BTreeMap<String, String>,
-    /// The private values of the Compose files, by the names of their secrets.
+    /// The secrets that the Compose files need. Maps the name of each secret to its value.
     pub secrets: BTreeMap<String, String>,
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
@@ -108,7 +108,8 @@ impl Modules {
         self.texts.insert(LIST.to_owned(), files.text());
     }
 
-    /// A digest of the names and source texts, which identifies this set of modules. The list of the packed files does not count.
+    /// A digest of the names and source texts, which identifies this set of modules. The digest does not include the list of the packed
+    /// files.
     pub fn digest(&self) -> String {
         let mut bytes = Vec::new();
         for (name, text) in self.texts.iter().filter(|(name, _)| *name != LIST) {
@@ -169,7 +170,8 @@ pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
     compose::read(&context.folder, name, environment, &read).map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))
 }
 
-/// The project that a command is about: the one given with `--project`, otherwise the one that this folder's cluster.js belongs to.
+/// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's
+/// cluster.js.
 ///
 /// # Errors
 /// The name is not valid, or cluster.js exports it as something other than a plain string.

@@ -1,7 +1,7 @@
 //! Splits the source text of a module into tokens, as far as this is needed to find imports and exports without running it.
 //!
-//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to tell a word of the program from the same
-//! word in a comment, a string, a template or a regular expression.
+//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a word in the code from the same word in a
+//! comment, a string, a template or a regular expression.
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Token {
@@ -44,7 +44,8 @@ impl<'a> Tokens<'a> {
         Token::Word(word)
     }
 
-    /// Reads up to the closing quote. Without one, the string ends with its line, because JavaScript allows no line break in it.
+    /// Reads up to the closing quote. If the closing quote is missing, the string ends at the end of the line, because JavaScript allows no
+    /// line break in a string.
     fn text(&mut self, quote: char) -> Token {
         let mut text = String::new();
         while let Some(c) = self.take().filter(|c| *c != quote && *c != '\n') {
@@ -57,7 +58,7 @@ impl<'a> Tokens<'a> {
         Token::Text(text)
     }
 
-    /// Reads up to the closing backtick or the next `${`. The tokens inside of `${` follow as tokens of their own.
+    /// Reads up to the closing backtick or the next `${`. The code inside `${…}` is then returned as ordinary tokens.
     fn template(&mut self) -> Token {
         while let Some(c) = self.take() {
             match c {

@@ -33,10 +33,10 @@ fn lines(found: Vec<Drift>) -> Vec<String> {
     found.into_iter().map(|drift| format!("{} {}", drift.what, drift.detail)).collect()
 }
 
-/// `ask` works out which ports to open and close. Depending on the caller, it also applies these changes.
+/// Returns the changes to the open ports as lines of a plan. The callback `ask` computes the changes. Some callers pass a callback that
+/// also applies them.
 ///
-/// # Errors
-/// AWS does not answer, or the cluster's release does not say which ports it wants.
+/// # Errors AWS does not answer, or the cluster runs an earlier release that does not report the wanted ports.
 pub fn ports(
     context: &Context,
     ports: Option<&v1::OpenPorts>,

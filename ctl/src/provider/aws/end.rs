@@ -1,9 +1,9 @@
-//! Ends everything that a cluster has at AWS. The resources are found only by their tags.
+//! Deletes all AWS resources of a cluster. The resources are found only by their tags.
 //!
 //! With another account's credentials or another endpoint, AWS shows no resources, as if all were gone. Then `disco` would forget machines
 //! that still cost money, or launch them a second time. So if this folder has created resources, AWS must show at least one of them before
-//! `disco` does anything. `disco` ends the machines first and deletes their security group last. So AWS still shows one of the two after an
-//! interruption.
+//! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
+//! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
 use super::{LOOK_AGAIN, Notes, failed, provider};
 use crate::project::Project;
@@ -11,7 +11,7 @@ use crate::terminal::message::Failure;
 use agent::drivers::provider::aws::parameter;
 use std::time::{Duration, Instant};
 
-/// The time limit for removing everything. Machines that are ending use their security group for another minute or two.
+/// The time limit for removing everything. Machines that are shutting down use their security group for another minute or two.
 const REMOVED_MAX: Duration = Duration::from_secs(600);
 /// How long the cluster's security group may be in use after its last machine has ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
@@ -71,9 +71,11 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     loop {
         let mut tell = |line| progress.line(line);
         if aws.delete_all(names_role, &mut tell).map_err(wrong)? {
-            // Store this before the security group is gone: AWS shows nothing of the cluster after that.
+            // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
+            // would fail without this flag.
             Notes::change(&project.context, |notes| notes.ended = true)?;
-            // If a machine still uses the group, that machine was being launched and is listed only now. Then repeat the whole loop.
+            // A machine that was still being launched may appear only now, and block the deletion of the group. The next iteration of the
+            // loop terminates that machine.
             if aws.remove_groups(&mut tell).map_err(wrong)? {
                 return Ok(Vec::new());
             }

@@ -34,8 +34,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Opens port 22 to this machine. If this machine's address cannot be determined, opens the port to all addresses that may reach the nodes.
-/// Returns the addresses as text. `purpose`: what happens while the port is open.
+/// Opens port 22 to the machine that runs `disco`. If that machine's address cannot be determined, opens the port to all addresses that may
+/// reach the nodes. Returns the addresses as text. `purpose`: what happens while the port is open.
 pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
@@ -65,7 +65,7 @@ pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     };
     let closed = close(project, &group);
-    // Without a certificate the step stays unfinished: client.js repeats it.
+    // If this folder has no certificate yet, leave the step unfinished in the journal, because client.js will repeat the step.
     if project.client()?.is_some() { project.end(STEP, closed, |()| String::new()) } else { closed }
 }
 
@@ -103,7 +103,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
     project.progress.line(format!("{} ({}): {sent}, installed", first.id, machine.arch));
-    // Store the digests before getting the certificate: later launches need them, and a folder with a certificate does not install again.
+    // Later launches need the digests. Store them before getting the certificate: once the folder has a certificate, a repeated bootstrap
+    // skips this function.
     let digests = keep_programs(project, &machine).await?;
     let notes = Notes::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
@@ -121,9 +122,9 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
     })
 }
 
-/// The address at which this machine reaches the first instance. While the cluster's public address is attached to that instance, the
-/// instance's own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the
-/// first instance has its own address again.
+/// The address at which `disco` reaches the first instance. While the cluster's public address is attached to that instance, the instance's
+/// own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the first
+/// instance has its own address again.
 fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
     if notes.parameters.contains_key(shared::ADDRESS) {
         let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;
@@ -135,13 +136,13 @@ fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<Str
 }
 
 fn target(notes: &Notes, address: String) -> Target {
-    // The name of the image's first user follows from the image's name (EC2 User Guide, "default user name").
+    // The login user was derived from the name of the machine image (EC2 User Guide, "default user name").
     let user = notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into());
     let keys = Keys::of_this_user(notes.key.clone());
     Target { host: host(&address).to_owned(), port: 22, user, trust: Trust::Given(notes.pinned.clone()), keys, through: None }
 }
 
-/// Replaces the host key that came with the user-data by one that was created on the machine: all programs there can read the
+/// Replaces the host key from the user-data with a key that is created on the machine, because all programs on the machine can read the
 /// user-data. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
 async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
     if Notes::read(&project.context)?.host_key.is_none() {

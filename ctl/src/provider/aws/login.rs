@@ -1,10 +1,10 @@
 //! Logs in to a machine for which this folder has no private key and knows no host key. `disco` and the machine authenticate each other
 //! through AWS.
 //!
-//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. It logs in with the first key. The
-//! second one is a challenge: the machine must read it from its metadata service and return it. An attacker between `disco` and the machine
-//! never sees the second key. The attacker cannot log in to read it either, because a login's signature is valid for one SSH session only
-//! (RFC 4252, 7).
+//! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. `disco` logs in with the first key.
+//! The second key is a challenge: the machine must read that key from its metadata service and return it. An attacker between `disco` and
+//! the machine never sees the second key. The attacker cannot relay the login to the real machine to read the key there either, because a
+//! login's signature is valid for one SSH session only (RFC 4252, 7).
 
 use super::{failed, host};
 use crate::folder::context::{Context, replace_file};
@@ -55,7 +55,7 @@ pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &In
     // that key.
     let keys = Keys { usual: [vec![path.clone()], Keys::usual_files()].concat(), only_files: true, ..Keys::of_this_user(None) };
     let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, Duration::ZERO).await;
-    // Best effort: the key is useless after a minute.
+    // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);
     let machine = machine.map_err(|e| e.failure(&cannot))?;
 

@@ -4,9 +4,9 @@
 //! `disco` creates the first machine and what it needs (security group, role, address), and installs a node on it over SSH. The
 //! leader launches all later machines.
 //!
-//! `notes` is what the folder stores, `changes` compares AWS with what should be there, `first` installs the first machine, and `end`
-//! removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access to
-//! a cluster whose folder is lost.
+//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `first` installs the first
+//! machine, and `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and
+//! `login` get access to a cluster whose folder is lost.
 
 mod changes;
 mod end;
@@ -39,7 +39,7 @@ use std::time::{Duration, Instant};
 
 /// How long an instance may take until it runs and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
-/// EC2 accepts a new role only after some seconds: repeat the launch for this long.
+/// How long to retry a launch, because EC2 accepts a new IAM role only after some seconds.
 const ROLE_MAX: Duration = Duration::from_secs(60);
 /// How long started instances may take until a leader answers. Their operating systems boot first.
 const BOOT_MAX: Duration = Duration::from_secs(180);
@@ -116,8 +116,8 @@ impl Site for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones sooner than
-    /// the leader does.
+    /// Nodes report their private addresses, which this machine cannot reach. So ask EC2 for the public addresses, which EC2 knows sooner
+    /// than the leader does.
     fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceSeen| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
@@ -255,8 +255,8 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
     }
     let aws = provider(project)?;
     if project.client()?.is_some() {
-        // The cluster exists and does not answer. Launching another first machine would not help. Perhaps the port is closed to this
-        // machine's new address.
+        // The cluster exists and does not answer. Launching another first machine would not help. This machine's address may have changed,
+        // so open the nodes' port to its current address.
         let first = first_left(project)?;
         let_us_in(project)?;
         return Ok(first);
@@ -274,13 +274,13 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
 
 const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then `disco bootstrap` creates a new cluster";
 
-/// Returns the existing instance with the lowest ordinal. Use this only if the cluster has launched instances before.
+/// Returns the existing instance with the lowest sequence number. Use this only if the cluster has launched instances before.
 fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
     let none_left = || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
     project.seen()?.into_iter().next().ok_or_else(none_left)
 }
 
-/// Opens the nodes' port to this machine. Its address may have changed since the cluster was created.
+/// Opens the nodes' port to the machine that runs `disco`, whose address may have changed since the cluster was created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
     let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
     let Some(group) = notes.parameters.get(parameter::GROUP) else { return Ok(()) };
@@ -334,8 +334,8 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
     }
 }
 
-/// Creates the security group and the role, and decides the parameters of all launches and the first machine's host key. Stores
-/// them, so that a repeated bootstrap uses the same ones.
+/// Creates the security group and the role, and decides the parameters of all launches and the first machine's host key. Stores these
+/// values, so that a repeated bootstrap reuses them.
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Notes, Failure> {
     let context = project.context.clone();
     let mut notes = Notes::read(&context)?;

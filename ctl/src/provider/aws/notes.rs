@@ -11,8 +11,8 @@ use std::path::PathBuf;
 
 /// This file tells `disco` how to find the cluster's resources on AWS. Without it, `disco` finds none of them.
 pub const FILE: &str = "aws.json";
-/// If EC2 has no spot capacity for the first machine, a second launch requests an on-demand instance. This value in the parameters of the
-/// second launch distinguishes the two launches.
+/// If EC2 has no spot capacity for the first machine, a second launch requests an on-demand instance. The second launch has this value in
+/// its parameters, so that it is not mistaken for a repetition of the first launch.
 const ON_DEMAND: &str = "on-demand";
 
 /// The options of `AwsProvider.init({…})`.
@@ -65,8 +65,8 @@ pub struct Notes {
     /// This folder has begun to take over a cluster, and does not know its launch parameters yet.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub taking_over: bool,
-    /// The parameters have come from the cluster, not from client.js. So `disco` must not derive the permissions of the nodes' role from
-    /// them.
+    /// The parameters have come from the cluster, not from client.js. This happens after a takeover. `disco` must not derive the
+    /// permissions of the nodes' role from such parameters.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_role: bool,
     /// `disco destroy` has ended every machine and released every address. Any remaining resources are free of charge.
@@ -112,7 +112,7 @@ impl Notes {
         parameters
     }
 
-    /// Describes, for a person, the resources that this folder has created and that can be found by their tags.
+    /// Returns a description for the user of each tagged resource that this folder has created.
     pub fn made(&self) -> Vec<String> {
         let value_of = |name: &str| self.parameters.get(name);
         let group = value_of(parameter::GROUP).map(|id| format!("security group {id}"));

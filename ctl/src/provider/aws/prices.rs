@@ -1,4 +1,4 @@
-//! Approximate prices, so that `disco plan` can tell a person what a cluster will cost. Amazon's bill may differ.
+//! Approximate prices, so that `disco plan` can tell the user what a cluster will cost. Amazon's bill may differ.
 //!
 //! US dollars for Linux on demand in us-east-1, as published in June 2025 (aws.amazon.com/ec2/pricing, "On-Demand", and
 //! aws.amazon.com/ebs/pricing, aws.amazon.com/vpc/pricing). Most other regions cost more.

@@ -1,7 +1,8 @@
 //! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
 //!
-//! `Notes::taking_over` is set from the person's consent until the folder has a certificate and the cluster's launch parameters. While it
-//! is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster that exists.
+//! `Notes::taking_over` is set when the user agrees to the takeover. It stays set until the folder has a certificate and the cluster's
+//! launch parameters. While it is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster
+//! that exists.
 
 use super::{Notes, callers, failed, first, login, provider, start};
 use crate::folder::context::ClusterFile;
@@ -20,8 +21,7 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name in client.js. Continues a takeover
 /// that was interrupted. `is_first_run`: the folder had no journal before this command.
 ///
-/// # Errors
-/// The person does not agree, or no manager issues a certificate.
+/// # Errors The user does not agree, or no manager issues a certificate.
 pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
     let notes = Notes::read(&project.context)?;
     if project.has_taken_over() {
@@ -32,7 +32,8 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
         return if project.consent.take_over.is_some() { Err(refused) } else { Ok(()) };
     }
     let offered = offer(project, &notes.region).await;
-    // If this run has chosen the cluster's id, forget it, so that the person can choose another name or region.
+    // If the offer fails on the first run, forget the cluster id that this run has chosen, so that the user can choose another name or
+    // region.
     let cluster = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_first_run)))?;
     Notes::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
     let Some(cluster) = cluster else { return Ok(()) };
@@ -40,7 +41,7 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     finish(project).await
 }
 
-/// The cluster that the person has agreed to take over. `None`: the account has no cluster with the name in client.js.
+/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
     let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
@@ -52,7 +53,7 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
     agreed.map(Some).map_err(|failure| failure.because(second))
 }
 
-/// Refuses `disco destroy` after a failed takeover: the person may only want to clean up the folder.
+/// Refuses `disco destroy` after a failed takeover, because the user may only want to clean up the folder.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
     if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
         return Err(Failure::negative("this folder has not finished taking the cluster over, so it ends no machine")
@@ -100,7 +101,8 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     }
     Notes::change(&project.context, |notes| {
         notes.parameters = status.launch.clone().into_iter().collect();
-        // A thief of the lost folder may have changed the parameters. These three decide where credentials go and which rules `disco` edits.
+        // An attacker who has the lost folder may have changed the cluster's parameters. So do not take the endpoint, the region and the
+        // security group from the cluster: they decide where `disco` sends credentials and which firewall rules it edits.
         notes.parameters.remove(parameter::ENDPOINT);
         notes.parameters.extend(notes.endpoint.clone().map(|endpoint| (parameter::ENDPOINT.to_owned(), endpoint)));
         notes.parameters.extend([(parameter::GROUP.to_owned(), group.id), (parameter::REGION.to_owned(), notes.region.clone())]);
@@ -122,7 +124,7 @@ async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes
     if outcome.is_ok() || stopped.is_empty() {
         return outcome;
     }
-    // The cluster may have no leader without these machines.
+    // The stopped machines may be needed to elect a leader, so start them and try again.
     start(project, &stopped).await?;
     ask_running(project, aws).await
 }

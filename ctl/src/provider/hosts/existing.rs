@@ -7,10 +7,10 @@ use crate::project::take_over::Stranger;
 use crate::provider::inventory::Inventory;
 use crate::terminal::message::Failure;
 
-/// Gets this folder a new certificate from a node on one of the hosts. Returns `false` if no host has a node.
+/// Obtains a new certificate for this folder from a node on one of the hosts. Returns `false` if no host has a node.
 ///
-/// # Errors
-/// The nodes belong to another cluster, and the person does not want to take it over. Or a host that may have a node cannot be reached.
+/// # Errors The nodes belong to another cluster, and the user does not want to take that cluster over. It is also an error if a host that
+/// may have a node cannot be reached.
 pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Visits { own, foreign } = look_around(project).await?;
     if !own.is_empty() {
@@ -40,10 +40,10 @@ struct Visits {
     foreign: Vec<Visit>,
 }
 
-/// Looks at every host that client.js lists, and at those on which this folder may have installed something.
+/// Inspects every host that client.js lists, and every host on which this folder may have installed something.
 ///
-/// A second cluster with the same id would not know the nodes of the first one, and would delete their data. So this function fails if it
-/// finds no node of this folder's cluster, and cannot reach a host on which this folder may have installed one.
+/// Fails if no node of this folder's cluster is found, but a host that may have such a node is unreachable. Otherwise the caller would
+/// create a second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
 async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
     let (cluster, _) = cluster_of(project)?;
     let inventory = Inventory::read(&project.context)?;
@@ -61,7 +61,7 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
                 None => {}
             },
             Err(failure) if touched => silent = Some(failure),
-            // If the installation needs this host, it reports the error.
+            // Ignore this host for now. If the installation needs the host later, the installation reports the error.
             Err(_) => {}
         }
     }
@@ -94,7 +94,7 @@ fn only_one(foreign: &[Visit]) -> Result<Option<Stranger>, Failure> {
     Ok(Some(Stranger { id, name: first.found.cluster_name.clone(), machines }))
 }
 
-/// Starts these nodes, and gets a new certificate from the first one that issues it.
+/// Starts these nodes, and gets a new certificate from the first node that can issue one.
 ///
 /// The nodes keep their programs, because the machine that runs `disco` may have an older release than the cluster. Only what is missing is
 /// installed.

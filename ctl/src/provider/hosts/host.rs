@@ -35,7 +35,7 @@ pub async fn install(project: &Project, entry: &Entry, machine: &Machine, found:
     Ok(())
 }
 
-/// Gets this folder a certificate from the node on this host.
+/// Obtains a certificate for this folder from the node on this host.
 pub async fn admit(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
     admission::through(project, machine, &format!("host {}", entry.address), None, &entry.node_address()).await
 }
@@ -69,9 +69,9 @@ pub async fn visit(entry: Entry, target: Target) -> Result<Visit, Failure> {
     Ok(Visit { entry, machine, found })
 }
 
-/// Uninstalls the node from a host, and records that nothing is installed there. If `staying` lists the host's node under a different
-/// address, the node stays installed, and only the inventory entry changes. A node that belongs to another cluster also stays installed; in
-/// that case, this function returns a message that says so.
+/// Uninstalls the node from a host, and records that nothing is installed there. `staying` lists the nodes that remain in the cluster. If
+/// the host's node is in that list under a different address, the node stays installed, and only the inventory entry changes. A node that
+/// belongs to another cluster also stays installed; in that case, this function returns a message that says so.
 pub async fn uninstall(project: &mut Project, entry: &Entry, staying: &[v1::Node]) -> Result<Option<String>, Failure> {
     let machine = connect(project, entry).await?;
     let found = look(&machine).await?;

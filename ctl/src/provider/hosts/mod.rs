@@ -26,7 +26,7 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long to wait for a leader after starting the nodes again. This is shorter than for a new node.
+/// How long to wait for a leader after starting the nodes again. This limit is shorter than the limit for a newly installed node.
 const COME_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Existing machines that client.js lists.
@@ -186,8 +186,8 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
                 return Ok(());
             }
             let visit = visit(entry.clone(), inventory.target(entry)?).await?;
-            // Skip hosts without a node of this folder's cluster. Without its identity a node can only join again, and that needs a cluster
-            // that answers.
+            // Skip hosts without a node of this folder's cluster. A host that has lost its node's identity can only join as a new node,
+            // which is impossible while the cluster does not answer.
             if visit.found.cluster.is_none() || !entry.touched && visit.found.cluster != Some(cluster.to_string()) {
                 return Ok(());
             }

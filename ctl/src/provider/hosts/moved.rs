@@ -18,8 +18,8 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
     Ok(Some(node.address.clone()))
 }
 
-/// Like `former_address`, for a cluster that does not answer. Returns the address in the node's own configuration, if client.js lists the
-/// host but not that address. `listed`: the addresses of all listed hosts.
+/// Replaces `former_address` when the cluster does not answer. Returns the address in the node's own configuration, if client.js lists this
+/// host under another address and no listed host has the configured address. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
@@ -30,7 +30,7 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
     let what = format!("cannot give the node on host {} its new address", entry.address);
     let text = machine.config().await.map_err(|e| e.failure(&what))?;
     let text = unit::moved(&text, &entry.node_address(), seeds).map_err(|e| Failure::error(&what).caused_by(&e))?;
-    // Write the new address before the node gets it, so that `disco destroy` finds the machine there.
+    // Record the new address in the inventory before changing the node, so that `disco destroy` finds the machine at that address.
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;

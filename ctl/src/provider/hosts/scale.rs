@@ -52,8 +52,8 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
     Ok(reply)
 }
 
-/// Installs or repairs the node on each of these hosts. Connects to all hosts at once, and installs on all at once. If a host
-/// fails, the others are still completed.
+/// Installs or repairs the node on each of these hosts. Works on all hosts in parallel. If the work fails on one host, it still finishes on
+/// the other hosts.
 async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> {
     let (mut visits, mut former) = (Vec::new(), Vec::new());
     let listed = Inventory::read(&project.context)?.listed();
@@ -159,16 +159,16 @@ async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut fo
         return Ok((found, None));
     }
     if found.configured {
-        // The node may be joining right now: the cluster may list it before its identity is on its disk. So stop it, then look at
-        // the disk and the cluster again.
+        // The node may be joining right now, and the cluster may list a joining node before the node has stored its identity. So stop the
+        // node, then check the disk and the cluster again.
         machine.halt().await.map_err(|e| e.failure(format!("cannot stop the node on host {}", entry.address)))?;
         found = look(machine).await?;
         if is_member(project, entry, &found).await? {
             return Ok((found, None));
         }
     }
-    // The host has no identity that the cluster accepts. So its former nodes never come back: remove them, and let
-    // the host join as a new node.
+    // The host has no identity that the cluster accepts. So the nodes that the cluster lists at this address can never return. Remove them,
+    // and let the host join as a new node.
     for node in nodes_at(project, entry).await? {
         remove(project, &node).await?;
     }
@@ -242,8 +242,8 @@ async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     Ok(seeds)
 }
 
-/// Creates a token for one node. The token allows all labels: they are in the machine's disco.toml, which only root can change, and the
-/// owner of the machine has given `disco` root access.
+/// Creates a token for one node. The token lets the node choose any labels. This is safe because the labels come from the machine's
+/// disco.toml, which only root can change, and the machine's owner has trusted `disco` with root access.
 async fn token(project: &mut Project) -> Result<String, Failure> {
     let what = "cannot create a join token";
     let op = write_request::Op::TokenCreate(v1::TokenCreate {

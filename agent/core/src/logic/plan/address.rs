@@ -1,8 +1,8 @@
-//! Keeps the cluster's public address on a ready node that takes visitors.
+//! Keeps the cluster's public address on a ready node that serves visitors.
 //!
-//! Moving the address ends all connections to it. So it stays on its machine while that machine is suitable, whichever node leads. The
-//! plan only lists the suitable machines. The provider knows which machine has the address, and moves it if that machine is not in the
-//! list.
+//! Moving the address ends all connections to it. So the address stays on its machine while that machine is suitable, even if the leader
+//! changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if that
+//! machine is not in the list.
 
 use super::{Call, CallKey, Decision, PlanInput};
 use crate::model::{
@@ -24,8 +24,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// The machines that may have the address, the best one first.
 ///
-/// Nodes that take visitors come before the others. Among them, managers come before workers, because `disco` uses the address, too, and
-/// talks only to managers.
+/// Nodes that serve visitors come first. Within that group, managers come before workers, because `disco` uses the address, too, and talks
+/// only to managers.
 fn suitable_machines(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let ranked = |node: &NodeRecord| {

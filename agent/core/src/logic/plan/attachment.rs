@@ -1,10 +1,10 @@
-//! Which machine has the cluster's public address, as the provider has told this leader.
+//! Remembers which machine has the cluster's public address, according to the provider's answers to this leader.
 
 use crate::model::instance::Attached;
 
-/// The leader asks again after this long, because a person may have moved the address by hand.
+/// The leader asks the provider again after this long, because an administrator may have moved the address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;
-/// How long the provider may take to list the new addresses of machines.
+/// How long the provider may take to list the machines' new addresses after the public address has moved.
 const SETTLES_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]

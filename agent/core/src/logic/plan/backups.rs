@@ -17,17 +17,17 @@ use crate::{
 };
 
 const MINUTE_MS: i64 = 60_000;
-/// The periods of all volumes count from 03:00 in the time zone of their nodes.
+/// A volume is copied once in each period. Its periods are aligned to 03:00 in the time zone of its node.
 const NIGHT_MS: i64 = 180 * MINUTE_MS;
 /// A failed copy is tried again after this time.
 const AGAIN_MS: u64 = HOUR_MS;
-/// After this many failures, each period has only one attempt. An attempt may pause the services, and further attempts would fall into the
-/// daytime.
+/// After this many failures, a failed copy is not retried until the next period. An attempt may pause the services, and further attempts
+/// would fall into the daytime.
 const FAILURES_MAX: u32 = 3;
 /// The status has at most this many notes about failed copies.
 const NOTES_MAX: usize = 8;
 
-/// Asks for at most one copy per plan, because the state extends the request to the volumes of linked services.
+/// Asks for at most one copy per plan, because applying the request also requests copies of the volumes of linked services.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.state.allows(7) && !input.state.destroying {
         let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
@@ -35,8 +35,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The request for a copy, if the state would accept it. Only the leader knows which nodes it cannot call, so the request names a different
-/// node if the state would choose one of those.
+/// Returns the command that requests a copy, if the state would accept the command. Normally the state chooses the node that stores the
+/// copy. But only the leader knows which nodes are unreachable. If the state would choose an unreachable node, the command names a
+/// different node.
 fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Command> {
     let state = input.state;
     let keeper = state.keeper_for(name, volume)?;
@@ -63,7 +64,8 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     // Each volume's period has its own offset, so that the copies do not all start at once.
     let spread = fingerprint(name.as_bytes()) % (every_ms / 4).clamp(1, HOUR_MS);
     let begin = period_begin(now.saturating_sub(spread), every_ms, &state.zone_of(volume.node));
-    // A volume that was restored from a copy has data that is worth copying at once.
+    // A volume that was created in this period is first copied in the next period. The exception is a volume that was restored from a copy,
+    // because it already has data that is worth copying.
     let is_new = volume.made_ms >= begin && state.repositories_of(volume.number).all(|(_, copies)| copies.newest.is_none());
     let is_coming = |copies: &Repository| copies.is_due && copies.node().is_none_or(|node| input.has_alive(node));
     let is_done = state.copies_elsewhere(volume).any(|copies| is_coming(copies) || copies.at_ms() >= Some(begin));
@@ -77,14 +79,16 @@ pub fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
     let ahead = |at: i64| zone.minutes_ahead(at / MINUTE_MS) * MINUTE_MS;
     let [at, every] = [at_ms, every_ms].map(|ms| ms.clamp(1, 1 << 60).cast_signed());
     let begin = at - (at + ahead(at) - NIGHT_MS).rem_euclid(every);
-    // Summer time may have ended since then. The copy of that period must still count.
+    // Daylight saving time may have ended since the period began. Use the earlier of the two possible beginnings, so that a copy that was
+    // already made still belongs to this period.
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }
 
-/// Describes the problem if the volume's next copy is overdue. A copy may be late by half a period, limited to between 1 and 12 hours.
+/// Describes the problem if the volume's next copy is overdue. A copy may be late by half a period. This tolerance is at least 1 hour and
+/// at most 12 hours.
 fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
     let newest = input.state.copies_elsewhere(volume).filter_map(Repository::at_ms).max();
-    // Not `waited_ms`: a restart of the leader must not hide the problem.
+    // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would hide the problem.
     let age = input.stamp_ms().saturating_sub(newest.unwrap_or(volume.made_ms));
     (age >= every_ms.saturating_add((every_ms / 2).clamp(HOUR_MS, 12 * HOUR_MS))).then(|| match newest {
         Some(_) => format!("the newest copy of volume {name} is {} old", rough(age)),
@@ -96,12 +100,12 @@ fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a s
     input.state.last_tried(volume).filter(|last| last.failures > 0).map(|last| last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
-/// Whether the cluster has any other place for the volume's data, even one that takes no copies now.
+/// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or bucket cannot accept copies now.
 fn has_second_disk(input: &PlanInput, name: &str) -> bool {
     input.state.nodes.len() > 1 || input.state.backups_of(name).is_some_and(|backups| backups.bucket.is_some())
 }
 
-/// Volumes whose newest copy is too old, and buckets without a key.
+/// Adds a problem for each volume whose newest copy is too old, and for each bucket whose access key is missing.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let state = input.state;
     for (name, volume, every_ms) in wanted(input).filter(|(name, ..)| has_second_disk(input, name)) {
@@ -119,8 +123,8 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Notes about volumes without a second disk, and about failed copies that are not a problem yet. A large first copy that waits for a
-/// person counts as such a failed copy.
+/// Returns status notes about volumes that have no second node or bucket for their copies, and about failed copies that are not overdue
+/// yet. A large first copy does not start until an administrator requests it, and is listed as a failed copy meanwhile.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());

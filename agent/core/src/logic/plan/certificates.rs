@@ -1,7 +1,8 @@
 //! Orders and renews the certificates of public names, one step at a time.
 //!
-//! Each step begins with what the state contains, so a new leader continues the orders of the last one. An order's URL and the key of its
-//! certificate are in the state before the authority issues the certificate. So no certificate is lost, and none is ordered twice.
+//! Each step is derived from the replicated state, so a new leader continues the orders of the previous leader. An order's URL and the key
+//! of its certificate are in the state before the certificate authority issues the certificate. So no certificate is lost, and none is
+//! ordered twice.
 
 use super::{Call, Decision, PlanInput, State, dns, observed::CallKey};
 use crate::model::{
@@ -44,7 +45,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
     let none = CertificateRecord::default();
     let step = |name: &str| {
-        // A name with `*` needs a DNS record as proof, and all other names need an address record.
+        // To prove ownership of a wildcard name, the cluster must be able to set DNS records. Any other name needs its address record, so
+        // wait if the cluster is about to set that record.
         if if is_wildcard(name) { !state.sets_dns() } else { dns::is_to_come(input, name) } {
             return None;
         }
@@ -56,7 +58,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         let is_fine = record.issued.as_ref().is_some_and(|issued| issued.authority == authority.url && renewal_ms(name, issued) > now_ms);
         (!is_fine && record.may_order(&authority.url, now_ms)).then(|| CertificateStep::Order(name.to_owned()))
     };
-    // The name that has waited longest comes first, so that no name can keep the others from their turn.
+    // The name that has waited longest comes first, so that no name can starve the others.
     let due = hosts.into_iter().map(|name| (input.observed.order_due(name), name)).filter(|(due, _)| *due <= input.now.mono);
     let Some((_, step)) = due.filter_map(|(due, name)| Some((due, step(name)?))).min_by_key(|(due, _)| *due) else { return };
     let too_old = |name: &String| {
@@ -85,15 +87,16 @@ fn useless<'a>(input: &PlanInput<'a>) -> impl Iterator<Item = &'a str> {
     let (hosts, now_ms) = (input.state.public_hosts(), input.stamp_ms());
     let records = input.state.certificates.iter().flat_map(|certificates| &certificates.by_name);
     let former: Vec<_> = records.clone().filter(|(name, _)| !hosts.contains(name.as_str())).collect();
-    // If there are too many records, forget the certificate that expires first. Otherwise, a new name would get none.
+    // If the state has the maximum number of records, forget the unused certificate that expires first. Otherwise there would be no room
+    // for the certificate of a new name.
     let first_to_end = former.iter().min_by_key(|(_, record)| record.issued.as_ref().map_or(0, |issued| issued.until_ms));
     let dropped = first_to_end.filter(|_| records.count() >= CERTIFICATES_MAX).map(|(name, _)| name.as_str());
     let ended = former.into_iter().filter(move |(_, record)| !record.is_worth_keeping(now_ms)).map(|(name, _)| name.as_str());
     ended.filter(move |name| Some(*name) != dropped).chain(dropped)
 }
 
-/// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. Our own waits are longer after each
-/// failure.
+/// The command that records a failed order. `wait_ms`: how long the authority wants us to wait. The cluster also has its own wait, which
+/// grows with each failure. The longer of the two waits applies.
 pub fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u64>) -> Command {
     let failed = input.state.certificate(name).and_then(|record| record.problem.as_ref()).map_or(0, |problem| problem.failed);
     let own_ms = input.order_waits_ms[(failed as usize).min(input.order_waits_ms.len() - 1)];
@@ -104,15 +107,15 @@ pub fn order_failed(input: &PlanInput, name: &str, why: &str, wait_ms: Option<u6
     })
 }
 
-/// When to renew a certificate: after two thirds of its life, or up to a twentieth earlier. So certificates that the cluster ordered at the
-/// same time are not all renewed at the same time.
+/// When to renew a certificate: after two thirds of its lifetime, minus an offset of up to 5% of the lifetime. The offset depends on the
+/// name, so certificates that the cluster ordered at the same time are not all renewed at the same time.
 pub fn renewal_ms(name: &str, issued: &IssuedCertificate) -> u64 {
     let life_ms = issued.until_ms.saturating_sub(issued.from_ms);
     let early_ms = codec::fingerprint(name.as_bytes()) % (life_ms / 20).max(1);
     issued.from_ms + (life_ms / 3 * 2).saturating_sub(early_ms)
 }
 
-/// Names without a valid certificate, or whose certificate is not renewed, with the reason.
+/// Adds a problem, with the reason, for each name that has no valid certificate or whose renewal fails.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let problem = |name: &str| {
         let why = input.state.certificate_problem(name, input.stamp_ms())?;

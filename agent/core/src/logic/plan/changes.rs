@@ -1,4 +1,4 @@
-//! Lists what `disco apply` would change, so that a person can check the changes first (`disco plan`).
+//! Lists what `disco apply` would change, so that the user can check the changes first (`disco plan`).
 
 use crate::{
     logic::state::{State, rough},
@@ -19,11 +19,12 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A longer value is shown as its length.
 const SHOWN_BYTES_MAX: usize = 60;
 
-/// Compares a project's declaration (with full names) with the state: the cluster's options, services and keys, each by name.
+/// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
+/// `declaration` must be full names, which include the project's name.
 pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> Vec<PlannedChange> {
     let mut changes = Vec::new();
     let mut add = |sign, subject: String, detail: String| changes.push(PlannedChange { sign, subject, detail });
-    // Invalid settings change nothing: they are reported when the script is applied.
+    // Invalid settings are skipped here. They are reported when the script is applied.
     if let Ok(new) = state.with_settings(&declaration.settings) {
         let details = settings(&state.settings, &new);
         if !details.is_empty() {
@@ -93,7 +94,7 @@ fn unused_volumes<'a>(state: &'a State, project: &Project, declaration: &Declara
     own.filter(|name| !declaration.services.values().any(|spec| spec.data().any(|used| used == *name)))
 }
 
-/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that a person has changed the
+/// Warns if the service gets a new, empty volume while an existing volume is no longer used. This often means that the user has changed the
 /// volume's name by mistake.
 fn empty_volumes(state: &State, project: &Project, spec: &ServiceSpec, unused: &[&str]) -> Option<String> {
     let new = spec.data().filter(|name| !name.starts_with('/') && state.volume(name).is_none());
@@ -118,7 +119,7 @@ fn settings(old: &Settings, new: &Settings) -> Vec<String> {
 }
 
 fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
-    // No `..`: a new field must be added here before this compiles.
+    // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
     let Settings { managers, min_nodes, max_nodes, max_launches_per_hour, replace_after_ms, below_min, notify, certificates, dns } =
         settings;
     let below_min = match below_min {
@@ -148,14 +149,15 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Vec<String> {
         found.push(format!("replicas {before} -> {after}"));
     }
     compare(&old.options(), &new.options(), &mut found);
-    // Sizes are rounded, so different ones may look the same.
+    // Sizes are rounded, so two different specs may have the same text.
     if found.is_empty() && old != new {
         found.push("spec changes".into());
     }
     found
 }
 
-/// Compares options by their names. An option that only one list contains is an entry of a map, like `env.PATH`.
+/// Compares options by their names. An option may be missing from one of the two lists, for example an entry of a map like `env.PATH`. It
+/// is then shown as added or removed.
 fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: &mut Vec<String>) {
     let before: BTreeMap<&str, &Vec<String>> = old.iter().map(|(name, value)| (name.as_str(), value)).collect();
     let after: BTreeSet<&str> = new.iter().map(|(name, _)| name.as_str()).collect();

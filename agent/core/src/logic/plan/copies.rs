@@ -1,4 +1,4 @@
-//! Lets nodes copy volumes, fill new volumes from copies, and delete copies that are not needed any more.
+//! Starts the jobs that copy volumes, fill new volumes from copies, and delete copies that are not needed any more.
 //!
 //! A node does one such job at a time, because reading a volume slows down the services of its node.
 
@@ -6,12 +6,13 @@ use super::{Call, Decision, PlanInput, moves, observed::CallKey};
 use crate::{logic::state::State, model::ids::NodeId};
 use std::collections::BTreeSet;
 
-/// Work on a volume, which needs the volume's node and the repository's node. For a bucket, the leader acts as the repository's node.
+/// A job for one volume. It occupies two nodes: the node of the volume, and the node that stores the repository with the volume's copies.
+/// For a bucket, the leader acts as the repository's node.
 struct Work {
     repository: u64,
     volume: u64,
     nodes: [NodeId; 2],
-    /// For a copy: see `Repository::turn`.
+    /// Set only if the job makes a copy. It orders the copies of linked services, see `Repository::turn`.
     turn: Option<(u64, u32)>,
 }
 
@@ -20,11 +21,12 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
     let mut all = all(input.state, input.me);
     let mut busy: BTreeSet<NodeId> = all.iter().filter(|work| is_going(work.volume)).flat_map(|work| work.nodes).collect();
-    // A restore does not wait for copies, because they may take hours and the service is down until the restore ends.
+    // A restore does not wait for copies, because a copy may take hours, and the service is down until the restore ends.
     let mut urgent: BTreeSet<NodeId> =
         all.iter().filter(|work| work.turn.is_none() && is_going(work.volume)).flat_map(|work| work.nodes).collect();
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
-    // A copy must not run between two steps of a move, because the services are stopped then.
+    // While a volume moves to another node, no copy may start on the two nodes involved. A copy would delay the next step of the move, and
+    // the services may be stopped until the move ends.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
     for &Work { repository, volume, nodes, turn } in &all {
         let waits = turn.is_some_and(|(first, place)| {
@@ -53,7 +55,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// All work that is due. People wait for volumes that move or are filled, so these come first.
+/// Returns all jobs that are due. Moves and restores come before copies, because users are waiting for them.
 fn all(state: &State, leader: NodeId) -> Vec<Work> {
     let moved = state.moving().filter(|moving| moves::is_ready(state, moving)).and_then(|moving| {
         let part = moving.next_part()?;

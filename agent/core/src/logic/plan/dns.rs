@@ -1,7 +1,7 @@
-//! Sets the DNS records of public names to the nodes that take visitors, if the option `dns` lets the cluster do this.
+//! Points the DNS records of public names at the nodes that serve visitors. This happens only if the cluster's option `dns` allows it.
 //!
-//! The leader sets all records once when its term begins, and later those that change. The state has the names whose records the cluster
-//! has set, so that a later leader can also remove the records when a name is no longer public.
+//! The leader sets all records once when its term begins, and afterwards sets the records that have changed. The state lists every name for
+//! which the cluster has set records. With this list, even a later leader can remove the records when a name is no longer public.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
 use crate::model::{
@@ -25,30 +25,31 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let (done, open): (Vec<&str>, Vec<&str>) =
         names.into_iter().partition(|name| input.observed.dns.are(name, &target(name), input.now.mono));
     let removed = done.into_iter().find(|name| !wanted.contains(name));
-    // Without any address, the old records are better than none.
+    // If no node has an address for visitors, keep the old records of public names, because they are better than no records.
     let possible = open.into_iter().filter(|name| !addresses.is_empty() || !wanted.contains(name));
     let due = possible.filter(|name| input.observed.dns.due(name) <= input.now.mono);
     let command = |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });
-    // The name that has waited longest comes first, so that a name that fails cannot keep the others from their turn.
+    // The name that has waited longest comes first, so that a name that fails cannot starve the others.
     decisions.extend(match (removed, due.min_by_key(|name| input.observed.dns.due(name))) {
         (Some(name), _) => Some(command(name, false)),
-        // The state must know the name before there is a record.
+        // Add the name to the state before creating its records, so that a later leader can remove them.
         (None, Some(name)) if !known.contains(name) => Some(command(name, true)),
         (None, Some(name)) => Some(Decision::Call(Call::Dns { name: name.to_owned(), addresses: target(name) })),
         (None, None) => None,
     });
 }
 
-/// Whether the records of this name will be set soon. A resolver that asks for the name before that caches the negative answer for minutes.
+/// Whether the records of this name will be set soon. Callers should wait for that, because a resolver that looks up the name too early
+/// caches the negative answer for minutes.
 pub(super) fn is_to_come(input: &PlanInput, name: &str) -> bool {
     let can_be_set = || addresses(input).is_some_and(|addresses| !addresses.is_empty());
     input.state.sets_dns() && !input.observed.dns.were_tried(name) && can_be_set()
 }
 
-/// Where visitors reach the cluster. `None`: the provider has not said it yet.
+/// Returns the IP addresses at which visitors reach the cluster, or `None` if the provider has not reported all of them yet.
 fn addresses(input: &PlanInput) -> Option<Vec<IpAddr>> {
     let hosts: Vec<(&str, bool)> = takes_visitors(input).map(|node| host_of(input, node)).collect::<Option<_>>()?;
-    // Others cannot reach the private address of a machine that has no public one.
+    // Visitors from the internet cannot reach private addresses. So private addresses are used only if no node has a public address.
     let has_public = hosts.iter().any(|(_, is_public)| *is_public);
     let reached = hosts.into_iter().filter(|(_, is_public)| *is_public || !has_public);
     let mut all: Vec<IpAddr> = reached.filter_map(|(host, _)| host.parse().ok()).collect();
@@ -63,7 +64,7 @@ fn takes_visitors<'a>(input: &'a PlanInput) -> impl Iterator<Item = &'a NodeReco
     input.state.nodes.values().filter(is_ready).filter(|node| input.state.serves_public_names(node.id))
 }
 
-/// Whether the internet does not route this address (RFC 1918, 3927, 4193, 6598).
+/// Whether this is a private address, which is not routed on the internet (RFC 1918, 3927, 4193, 6598).
 fn is_private(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) => v4.is_loopback() || v4.is_private() || v4.is_link_local() || matches!(v4.octets(), [100, 64..128, ..]),

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Maximum wait between two tries to set the records of a name.
 const WAIT_MS_MAX: u64 = 120_000;
-/// How long records count as set. After that they are set again, in case something else has changed them.
+/// Records are set again after this long, in case something else has changed them.
 const REPEAT_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, Default)]
@@ -25,7 +25,7 @@ type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
 struct OfName {
-    /// What was set last, and when.
+    /// The addresses that were last set for the name, and when they were set.
     addresses: Option<(Vec<IpAddr>, u64)>,
     tries: Tries,
     /// Why the last try failed.
@@ -33,8 +33,8 @@ struct OfName {
 }
 
 impl DnsRecords {
-    /// Called before each plan. Returns false if the configuration that sets the records has changed, for example because a function was
-    /// corrected. Then all records must be set again.
+    /// Called before each plan. Returns false if the configuration that sets the records has changed, for example because the user has
+    /// corrected the function in cluster.js that sets DNS records. Then all records must be set again.
     pub(super) fn watch(&mut self, state: &State) -> bool {
         let login = state.source_of(&SecretName::new(Project::FIRST, ROUTE53));
         let made = (state.settings.dns, state.script.applied, login);

@@ -1,7 +1,8 @@
 //! Brings each machine into its desired state (running, stopped or terminated), and records what the provider reports.
 //!
 //! A machine that should run but has stopped is started again, not replaced. `machines.rs` decides which machines should exist. The
-//! decision to launch a machine is a command in the log. Any leader may repeat the call that creates the machine, for the same operation.
+//! decision to launch a machine is a command in the log. The launch has an operation id, so any leader may repeat the provider call without
+//! creating a second machine.
 
 use super::{Call, CallKey, Decision, Found, PlanInput};
 use crate::model::{
@@ -14,7 +15,8 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// How often the leader asks the provider: normally, if something is suspicious, and if a node is unreachable.
+/// The intervals at which the leader asks the provider for its list of machines. `CALM` is the normal interval, `ALERT` applies if
+/// something is suspicious, and `URGENT` applies if a node is unreachable.
 const DESCRIBE_CALM_MS: u64 = 15_000;
 const DESCRIBE_ALERT_MS: u64 = 1_000;
 const DESCRIBE_URGENT_MS: u64 = 100;
@@ -44,12 +46,12 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     problems.extend(names_by_problem.into_iter().map(line));
 }
 
-/// Records the provider's answer in the state, for the next leader and for people.
+/// Records the provider's answer in the state, for the next leader and for users.
 fn record_what_was_found(input: &PlanInput, instance: &InstanceRecord, decisions: &mut Vec<Decision>) {
     let Some(found) = input.observed.found(instance.operation) else { return };
     let Found { id, address, state, problem, .. } = found;
-    // The launch was given up, and the provider never answered it. The only evidence that the provider created no machine is that it lists
-    // none.
+    // The cluster has abandoned the launch, and the provider never answered the launch call. If the provider does not list the machine
+    // either, assume that the machine was never created.
     let never_made = found.unlisted && instance.id.is_none() && is_settled(input, instance);
     let state = if never_made { InstanceState::Failed } else { state.unwrap_or(instance.state) };
     let id = id.clone().or_else(|| instance.id.clone());
@@ -63,7 +65,7 @@ fn record_what_was_found(input: &PlanInput, instance: &InstanceRecord, decisions
     }
 }
 
-/// The launch is no longer wanted, and by now any machine that it created would be visible.
+/// Whether the launch is no longer wanted, and is so old that the provider would list any machine that the launch created.
 fn is_settled(input: &PlanInput, instance: &InstanceRecord) -> bool {
     let launching = input.observed.is_under_way(CallKey::Launch(instance.operation));
     instance.desired == InstanceDesired::Terminated && !launching && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS
@@ -95,7 +97,7 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
         (InstanceDesired::Running, InstanceState::Stopped) if !input.state.destroying => call(Call::Start { operation, id }),
         (InstanceDesired::Stopped, InstanceState::Running | InstanceState::Pending) => call(Call::Stop { operation, id }),
         (InstanceDesired::Terminated, _) => {
-            // The node leaves the group and the cluster first: `members.rs` does that.
+            // Terminate the machine only after `members.rs` has removed its node from the Raft group and from the cluster.
             let still_in = instance.node.is_some_and(|n| input.state.nodes.contains_key(&n));
             if !still_in {
                 call(Call::Terminate { operation, id });
@@ -105,8 +107,9 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
     }
 }
 
-/// Ends a machine of this cluster that has no live record. Either its launch was recorded as failed but succeeded, or the record
-/// was lost with a majority, before a recovery.
+/// Terminates strays. A stray is a machine of this cluster that has no record in the state, or whose record says that it has ended. There
+/// are two possible causes. A launch was recorded as failed although it succeeded. Or the cluster lost the record when it lost most of its
+/// managers, and was then recovered.
 fn end_strays(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for (operation, id) in input.observed.strays().iter().filter(|(operation, _)| is_stray(input, operation)) {
         let call = Call::Terminate { operation: *operation, id: id.clone() };
@@ -116,7 +119,7 @@ fn end_strays(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Whether a machine with this tag belongs to this cluster but has no live record.
+/// Whether the machine that is tagged with this operation id is a stray of this cluster (see `end_strays`).
 fn is_stray(input: &PlanInput, operation: &OperationId) -> bool {
     let is_of_cluster = operation.cluster == input.state.cluster && operation.epoch <= input.state.epoch;
     is_of_cluster && input.state.instances.get(operation).is_none_or(InstanceRecord::ended)

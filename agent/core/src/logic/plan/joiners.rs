@@ -1,7 +1,7 @@
 //! Removes nodes that joined but never report.
 //!
-//! A token admits every client that shows it, even if the client does not run `discod`. A launched machine that does not report is replaced
-//! instead (`machines.rs`).
+//! Such nodes can exist because any client with a valid token can join, even a client that does not run `discod`. This file skips machines
+//! that the cluster has launched, because `machines.rs` replaces them if they do not report.
 
 use super::{Decision, PlanInput};
 use crate::model::{

@@ -1,8 +1,8 @@
 //! Remembers which calls for a launch may still be on their way to the provider.
 //!
-//! The provider may refuse one call for a launch and carry out another one. If the refusal ended the launch, that machine would have no
-//! record, and the cluster could exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch after a
-//! refusal.
+//! One launch can cause several calls, because a call without an answer is repeated. The provider may refuse one of these calls and carry
+//! out another. If the leader recorded the launch as failed after the refusal, the machine from the other call would have no record, and
+//! the cluster could exceed `max_nodes`. So while another call may still be on its way, the leader repeats the launch after a refusal.
 
 use crate::{logic::state::State, model::ids::OperationId};
 use std::collections::BTreeMap;
@@ -19,12 +19,12 @@ enum Calls {
     None,
     /// This leader has made all calls, and each has got a definite answer or is under way.
     Known,
-    /// The result of a call is unknown since this time.
+    /// A call ended at this time without a definite answer.
     Unanswered(u64),
 }
 
 impl Launches {
-    /// This leader has proposed a launch at this log index.
+    /// Records that this leader has proposed a launch at this log index.
     pub fn proposed(&mut self, index: u64) {
         self.0.insert(index, Calls::None);
     }
@@ -35,7 +35,7 @@ impl Launches {
         }
     }
 
-    /// A call has ended without a definite answer.
+    /// Records that a call has ended without a definite answer.
     pub fn unanswered(&mut self, operation: OperationId, now: u64) {
         self.0.insert(operation.index, Calls::Unanswered(now));
     }
@@ -45,7 +45,8 @@ impl Launches {
         self.0.get(&operation.index) == Some(&Calls::None)
     }
 
-    /// Whether all other calls for this launch had reached the provider when a call began. `leads_since`: when this node became the leader.
+    /// Whether all earlier calls for this launch must have reached the provider by the time `began`, at which the latest call began.
+    /// `leads_since` is the time at which this node became the leader.
     pub fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
         match self.0.get(&operation.index) {
             Some(Calls::None | Calls::Known) => true,

@@ -1,7 +1,8 @@
 //! Decides when a silent node is lost.
 //!
 //! If no message arrives, either the node is gone or the network is slow. The leader cannot distinguish the two, so a node counts as lost
-//! only after a silence of `lost_after_ms`. If the provider reports "stopped", that is better evidence and counts at once.
+//! only after a silence of `lost_after_ms`. If the provider reports that the machine has stopped, that is better evidence, so the node is
+//! marked as lost at once.
 
 use super::{Decision, PlanInput};
 use crate::model::{
@@ -33,8 +34,8 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
     if silent_ms > input.lost_after_ms {
         return match node.state {
-            // The node has not reported yet, so it may still be starting. `machines.rs` replaces its machine, or `joiners.rs` removes the
-            // node, if that takes too long.
+            // The node has not reported yet, so it may still be starting. If the start takes too long, `machines.rs` replaces the machine
+            // or `joiners.rs` removes the node.
             NodeState::Joining => (NodeState::Joining, String::new()),
             NodeState::Lost => (NodeState::Lost, node.reason.clone()),
             _ => (NodeState::Lost, format!("silent for {:.1} s", silent_ms as f64 / 1000.0)),

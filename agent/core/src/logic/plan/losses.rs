@@ -1,4 +1,5 @@
-//! Decides when `on_loss` restores the volumes of a lost node, and on which node. See `state/losses.rs`.
+//! Implements the volume option `on_loss`, which restores the volumes of a lost node from their copies. Decides when the restore begins,
+//! and on which node. See `state/losses.rs`.
 
 use super::{Decision, PlanInput, placement::FreeCapacity};
 use crate::{
@@ -14,13 +15,14 @@ use crate::{
 /// The status has at most this many notes about `on_loss`.
 const NOTES_MAX: usize = 8;
 
-/// Begins at most one restore, because the state extends it to all volumes that services use together.
+/// Begins at most one restore, because applying the command also restores all other volumes that services use together with this volume.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
     decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
 }
 
-/// Why volumes with `on_loss` are not restored now, or could not be restored if their node were lost.
+/// Returns status notes about volumes with `on_loss`. If the volume's node is lost, the note says why the restore has not begun. Otherwise
+/// it says what would prevent a restore.
 pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     let note = |(name, volume): (&str, &VolumeRecord)| match input.state.is_lost(volume.node) {
         true => restore(input, name, volume.node).err().map(|why| format!("volume {name} is not restored yet: {why}")),
@@ -29,7 +31,8 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
     declared(input).filter_map(note).take(NOTES_MAX)
 }
 
-/// Tells a person how to restore a volume of a lost node. Names only the first volume that has a copy; `disco volume ls` shows all.
+/// Returns a hint that tells the user how to restore a volume of a lost node. Names only the first volume that has a copy;
+/// `disco volume ls` shows all.
 pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
     input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
         let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
@@ -48,16 +51,18 @@ fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a Volu
 fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, String> {
     let state = input.state;
     let loss = state.loss(name)?;
-    // A new leader counts from the start of its term, because the previous leader may have granted a lease just before that.
+    // The restore must wait until the lost node's lease (its permission to run the tasks) has expired. A new leader measures the silence
+    // from the start of its term, because the previous leader may have granted a lease just before that.
     let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
-    // After a long pause of the leader itself, the node must get some time to report.
+    // The silence may also be long because the leader itself was paused. So the node must also have been marked as lost for half of the
+    // waiting time, which gives it time to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
     let left_ms = loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
     if left_ms > 0 {
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    // A problem from before the loss comes from a failed copy, not from a failed restore.
+    // Look for a failed restore. Ignore errors from before the node was lost, because those come from failed copies.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
         .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
@@ -77,8 +82,8 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
     });
     // Prefers a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
     nodes.sort_by_key(|node| (repositories().any(|copies| copies.node() == Some(node.id)), state.volumes_on(node.id).count()));
-    // The node of a failed attempt may be full. So the next attempt picks an arbitrary node, using the time of the failure as a random
-    // number.
+    // An attempt may have failed because the disk of the chosen node is full. So the next attempt picks an arbitrary node, using the time
+    // of the failure as a random number.
     let turn = failed.map_or(0, |failed| failed.changed_ms % nodes.len().max(1) as u64);
     let node = nodes.get(turn as usize).ok_or(why)?.id;
     Ok(VolumeChange::Lost { name: name.to_owned(), node, silent_ms })

@@ -1,11 +1,12 @@
 //! Decides how many machines exist: launches missing machines, replaces lost ones, and ends surplus ones.
 //!
-//! The plan ends a machine for only two reasons: a person or a script asked for fewer nodes than there are machines, or the machine's node
-//! was lost, or did not join, for longer than `replace_after`. A node that a person started counts as one of the wanted nodes, so fewer
-//! machines are launched. But such a node never causes the end of an existing machine. So there are more machines than wanted nodes only
-//! after a request for fewer nodes.
+//! The plan ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
+//! second is that the machine's node was lost, or failed to join, for longer than `replace_after`. A node that a user started by hand
+//! counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes the end of an existing machine. Machines
+//! become surplus only when the wanted number of nodes is lowered.
 //!
-//! Neither reason ends a machine with volumes: only a person gives up data. Such a machine is repaired, or stays as it is.
+//! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
+//! is.
 
 use super::{
     Decision, PlanInput,
@@ -37,7 +38,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Why there are more or fewer machines than wanted, although the plan changes nothing.
+/// Explains why the plan cannot bring the number of machines to the wanted number.
 pub(super) fn problem(input: &PlanInput) -> Option<String> {
     let (desired, keeping) = (input.state.desired_nodes, input.state.machines_with_data().collect::<Vec<_>>());
     if keeping.len() > desired as usize {
@@ -63,8 +64,8 @@ fn too_many(input: &PlanInput) -> usize {
     input.state.machines().filter(counts).count().saturating_sub(input.state.desired_nodes as usize)
 }
 
-/// How many machines to launch: one for each wanted node that does not exist, and more until enough nodes may be managers. (A
-/// node that joined with a worker's token cannot be a manager, so such nodes alone are not enough.)
+/// Returns how many machines to launch. Normally that is one machine for each missing node. The number is higher if too few nodes are
+/// allowed to be managers. This can happen because a node that joined with a worker's token cannot be a manager.
 fn missing(input: &PlanInput) -> usize {
     let desired = input.state.desired_nodes as usize;
     let machines = input.state.machines().count();
@@ -75,8 +76,8 @@ fn missing(input: &PlanInput) -> usize {
     nodes.max(managers)
 }
 
-/// Whether a node that a person started counts as one of the wanted nodes. It counts from the time when it was first ready until it has
-/// been lost for a long time.
+/// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the time when it was first ready until it
+/// has been lost for a long time.
 fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
     let is_there = match node.state {
@@ -90,7 +91,8 @@ fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
 /// Launches machines. While the provider refuses launches, only one launch at a time is tried, to test whether the provider still refuses.
 fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let refused = input.observed.refusal().is_some();
-    // A launch that is too old to be repeated cannot test this any more.
+    // Check whether such a test launch is in progress. Ignore launches that are too old to be repeated, because they no longer call the
+    // provider.
     let trying = refused && input.state.machines().any(|instance| instance.id.is_none() && may_repeat(input, instance));
     if trying || !input.observed.may_launch(input.now.mono) {
         return;
@@ -101,8 +103,9 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// How many more machines may be launched. After the loss of a majority, machines without a record may exist. So the leader launches
-/// nothing before it has asked the provider, and those machines count for as long as they are billed.
+/// How many more machines may be launched. After a recovery from the loss of most managers, machines may exist that the state has no record
+/// of. So the leader launches nothing before it has fetched the provider's list of machines. The unrecorded machines count towards
+/// `max_nodes` for as long as they are billed.
 fn launches_allowed(input: &PlanInput) -> usize {
     if input.state.epoch == 0 {
         return usize::MAX;
@@ -114,20 +117,22 @@ fn launches_allowed(input: &PlanInput) -> usize {
     (input.state.settings.max_nodes as usize).saturating_sub(alive + billed_strays(input))
 }
 
-/// Ends the least valuable machines, and among equal ones the newest first. The leader never ends its own machine, but a later leader may.
+/// Ends the least valuable machines, and prefers the newest among equally valuable machines. The leader never ends its own machine, but a
+/// later leader may.
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
-    // A person may still want the data of a given-up volume. So machines with such data end later than others. But the machine of an absent
-    // node always ends before that of a ready node.
+    // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a user may still want that data. So
+    // machines with such data end later than others. But a machine whose node is not alive always ends before a machine whose node is
+    // alive.
     let has_given_up = |i: &InstanceRecord| input.state.given_up_volumes().any(|volume| Some(volume.record.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
     victims.sort_by_key(|i| (is_present(i), has_given_up(i), worth(input, i), u32::MAX - i.ordinal));
     decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
-/// Whether there are too many machines, and only the leader's own one may end, because all others have volumes. Then another node must
-/// lead.
+/// Whether there are too many machines, and the leader's machine is the only one without volumes. Then the leader's machine must end, so
+/// another node must become the leader first.
 pub(super) fn leader_is_in_the_way(input: &PlanInput) -> bool {
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i));
     input.has_provider && too_many(input) > 0 && may_end.next().is_some_and(|i| i.node == Some(input.me)) && may_end.next().is_none()
@@ -150,8 +155,8 @@ fn worth(input: &PlanInput, instance: &InstanceRecord) -> u8 {
 }
 
 /// Ends one machine whose node is lost, or has not joined, for too long; a launch then replaces the machine. Only one machine ends at a
-/// time, and only while launches succeed. Otherwise the cluster could lose all its disks, one after the other, while the provider has no
-/// machines or the network is partitioned.
+/// time, and only while launches succeed. Otherwise a network partition or a provider without capacity could make the cluster end all its
+/// machines, one after the other, and lose their disks.
 fn replace(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let Some(after_ms) = input.state.settings.replace_after_ms else { return };
     let watched_ms = input.now.mono.saturating_sub(input.observed.since);
@@ -174,7 +179,8 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
         Some(node) => matches!(node.state, NodeState::Lost | NodeState::Joining) && input.in_state_ms(node) > after_ms,
         // The machine was launched, but its node never joined.
         None if instance.id.is_some() => input.waited_ms(instance.launched_ms) > after_ms,
-        // The provider never answered the launch, and the launch is too old to be repeated, perhaps only because a clock jumped.
+        // The provider never answered the launch, and the launch is too old to be repeated. It may look old only because a clock jumped, so
+        // also check `waited_ms`.
         None => !may_repeat(input, instance) && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS,
     }
 }
@@ -189,8 +195,8 @@ fn end(input: &PlanInput, instance: &InstanceRecord, why: EndReason) -> Decision
 
 /// The parameters of a launch that is decided now.
 ///
-/// The record of the launch contains all parameters, including the managers that the new node must ask. Every leader repeats the launch
-/// from this record, because the provider recognizes a repeated launch only if it is identical.
+/// The record of the launch contains all parameters, including the addresses of the managers that the new node contacts to join. Every
+/// leader repeats the launch from this record, because the provider recognizes a repeated launch only if it is identical.
 fn parameters(input: &PlanInput) -> BTreeMap<String, String> {
     let mut parameters = input.state.launch.clone();
     if parameters.is_empty() {
@@ -206,7 +212,8 @@ fn parameters(input: &PlanInput) -> BTreeMap<String, String> {
         }
     }
     parameters.insert(parameter::SEEDS.into(), seeds);
-    // A refused launch is never repeated. The next launch is a new decision, so it may ask for a machine that is not a spot instance.
+    // If a launch of a spot instance was refused recently, ask for a regular machine. Changing the parameter is safe, because this is a new
+    // launch and not a repetition of the refused launch.
     let wants_spot = |of: &BTreeMap<String, String>| of.get(parameter::SPOT).is_some_and(|spot| spot == "true");
     let refused = |i: &InstanceRecord| {
         i.state == InstanceState::Failed && wants_spot(&i.parameters) && i.since_ms + SPOT_REFUSED_FOR_MS > input.stamp_ms()

@@ -1,15 +1,16 @@
-//! Chooses the voters: up to `managers` of them, always an odd number, changed by one joint change at a time.
+//! Chooses the Raft voters. Their number is odd, and at most the cluster's option `managers`. The set changes through Raft's joint
+//! consensus, one change at a time.
 //!
-//! Nodes are chosen in this order: nodes that a person promoted, the leader, ready voters, voters that were lost recently (to avoid
-//! needless changes), other nodes with a seat, other ready nodes, nodes that a person demoted, and voters that were lost for long. Among
-//! equals, the node with the better score is chosen (`score.rs`). A node is demoted only when another node can take its seat, so no seat
-//! becomes empty. For this choice, a node to which the leader cannot connect counts as lost, because it gets no Raft messages. In a cluster
-//! of two nodes, one votes and the other is a learner. A node that is leaving the cluster is not chosen. A leader that must stop voting
-//! transfers leadership first. A leader whose machine must end does the same.
+//! Nodes are chosen in this order: nodes that an administrator promoted, the leader, ready voters, voters that were lost recently (to avoid
+//! needless changes), other nodes with a seat, other ready nodes, nodes that an administrator demoted, and voters that have been lost for a
+//! long time. Among equals, the node with the better score is chosen (`score.rs`). A node is demoted only when another node can take its
+//! seat, so no seat becomes empty. For this choice, a node to which the leader cannot connect counts as lost, because it gets no Raft
+//! messages. In a cluster of two nodes, one votes and the other is a learner. A node that is leaving the cluster is not chosen. The leader
+//! first transfers leadership if it must stop voting, or if its machine must end.
 //!
 //! If no node can take the seat of a lost voter, the voter is removed after a while, and the number of voters shrinks to the next odd
-//! number. So if nodes fail one after the other in a group of five, the last node can still decide. The chosen set never contains so many
-//! lost voters that the others have no majority.
+//! number. So if the nodes of a group of five fail one after the other, even the last node still has a quorum. The voters that are alive
+//! always form a majority of the chosen set.
 //!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
@@ -27,7 +28,7 @@ use crate::{
 const VOTER_SWAP_AFTER_MS: u64 = 30_000;
 /// A lost voter keeps its seat for this long if no other node can take it. Most machines restart in less time.
 const SHRINK_AFTER_MS: u64 = 60_000;
-/// Ranks of voters that were lost recently, and of voters that were lost for long.
+/// The ranks of voters that were lost recently and long ago. Nodes with a lower rank are chosen first.
 const LOST_RECENTLY: u8 = 4;
 const LOST_LONG_AGO: u8 = 10;
 
@@ -49,8 +50,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     give_up_seats(input, &chosen, decisions);
 }
 
-/// Leaves the joint configuration. The leader may be a voter of the old set only, because it was the only voter or was elected during the
-/// change. Then it transfers leadership first, because a leader that removes itself can no longer commit (and raft-rs panics).
+/// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if it was the only
+/// voter, or was elected during the change. Such a leader transfers leadership first, because a leader that removes itself can no longer
+/// commit (and raft-rs panics).
 fn leave_joint(input: &PlanInput) -> Option<Decision> {
     let my_seat = input.state.nodes.get(&input.me).and_then(|n| n.member);
     let stays = |member: &MemberId| input.membership.voters.contains(member);
@@ -76,13 +78,13 @@ impl Chosen<'_> {
     }
 }
 
-/// A person's request to promote or demote a node, if the state does not contain the request (yet).
+/// An administrator's request to promote or demote a node, which is being checked and is not stored in the state yet.
 type Request = Option<(NodeId, Role)>;
 
 /// Whether a node can be promoted or demoted now.
 ///
 /// # Errors
-/// The reason, as text for a person: no other manager can give up its seat, or no other node can take the seat over.
+/// The reason, as text for the user: no other manager can give up its seat, or no other node can take the seat over.
 pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), String> {
     let Some(node) = input.state.nodes.get(&id) else { return Ok(()) };
     let name = &node.name;
@@ -114,7 +116,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         let (wanted, unwanted) = (preference == Some(Role::Manager) && !steps_down, preference == Some(Role::Worker) || steps_down);
         let votes = node.member.is_some_and(|m| input.membership.voters.contains(&m));
         let learns = node.member.is_some_and(|m| input.membership.learners.contains(&m));
-        // A node gets its first seat only after the leader has connected to it. A person's request is stored, so it need not wait for that.
+        // A node gets its first seat only after the leader has connected to it. Skip this condition when checking an administrator's
+        // request, because the request is stored and can take effect later.
         if request.is_none() && node.id != input.me && node.member.is_none() && !input.observed.reach().is_reached(node.id) {
             continue;
         }
@@ -123,7 +126,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
             _ => (node.state, input.in_state_ms(node)),
         };
         let rank = match state {
-            // The leader's machine must end, so even a node that a person demoted is a better choice than the leader.
+            // The leader's machine must end, so even a node that an administrator demoted is a better choice than the leader.
             NodeState::Ready | NodeState::Draining if node.id == input.me && must_end => 9,
             NodeState::Ready | NodeState::Draining if wanted && votes => 0,
             NodeState::Ready if wanted => 1,
@@ -180,7 +183,7 @@ fn take_best<'a>(
 }
 
 /// The position of the voter to replace, and the node that replaces it. A voter is replaced only while all voters are ready and the set is
-/// unchanged. The leader and nodes that a person chose are never replaced.
+/// unchanged. The leader and nodes that an administrator promoted or demoted are never replaced.
 fn swap<'a>(input: &PlanInput, voters: &[&'a NodeRecord], able: &[&'a NodeRecord], request: Request) -> Option<(usize, &'a NodeRecord)> {
     let calm_since = input.observed.voters_since()?;
     let votes = |n: &NodeRecord| input.can_take_part(n) && n.member.is_some_and(|m| input.membership.voters.contains(&m));
@@ -234,8 +237,8 @@ fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>
     let want: Vec<MemberId> = chosen.voters.iter().filter_map(|n| n.member).filter(|m| group.contains(*m)).collect();
     let joins: Vec<MemberId> = want.iter().copied().filter(|m| !group.voters.contains(m)).collect();
     let leaves: Vec<MemberId> = group.voters.iter().copied().filter(|m| !want.contains(m)).collect();
-    // Count only nodes from which this leader itself has received messages, because the previous leader's records may be outdated. The
-    // group needs these nodes to leave the joint configuration again.
+    // Count only nodes from which this leader itself has received messages, because the previous leader's records may be outdated. Without
+    // a majority of the new voters, the group could not leave the joint configuration.
     let present = chosen.voters.iter().filter(|n| n.id == input.me || input.can_take_part(n) && input.observed.has_heard(n.id)).count();
     let complete = !want.is_empty() && want.len() == chosen.voters.len() && 2 * present > want.len();
     if complete && (!joins.is_empty() || !leaves.is_empty()) {
@@ -252,7 +255,7 @@ fn next_change(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>
     None
 }
 
-/// Nodes outside the group give up their seats. Then the nodes that are leaving leave the cluster.
+/// Clears the seats of nodes that are no longer in the Raft group. Removes a leaving node from the cluster once it has no seat.
 fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>) {
     for node in input.state.nodes.values() {
         let inside = node.member.is_some_and(|m| input.membership.contains(m));
@@ -262,7 +265,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         if input.state.is_leaving(node) {
             match node.member {
                 Some(_) => decisions.push(Decision::Propose(Command::MemberClear(node.id))),
-                // The machine has ended, and a person has not given up its volumes yet.
+                // The machine has ended, but the node still has volumes. Its record stays until a user removes them.
                 None if input.state.keeps_data(node.id).is_some() => {}
                 // The node may be the only manager that a worker knows. The node must stay until it has told that worker who the leader is.
                 None if input.is_alive(node) && waits_for_a_worker(input) => {}
@@ -272,9 +275,9 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         }
         let Some(member) = node.member else { continue };
         if !node.seated {
-            // The seat was never used, and its number is never used again. So no `RemoveMember` call is needed. Such a call could collide
-            // with a later attempt to give the node a seat. If the node has taken this seat meanwhile, it reports a seat that the state
-            // does not contain, and then gives the seat up.
+            // The seat was never part of the group, and seat numbers are never reused. So no `RemoveMember` call is needed, and such a call
+            // could collide with a later attempt to give the node a seat. The node may have taken this seat meanwhile. In that case its
+            // reports name a seat that the state does not contain, and the leader then tells it to leave the seat.
             if !chosen.wants(member) {
                 decisions.push(Decision::Propose(Command::MemberClear(node.id)));
             }
@@ -288,7 +291,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
     }
 }
 
-/// Whether a worker has not reported to this leader yet. A worker that stays silent soon counts as lost.
+/// Whether a worker has not reported to this leader yet. The wait is short, because a silent worker is soon marked as lost.
 fn waits_for_a_worker(input: &PlanInput) -> bool {
     let mut workers = input.state.nodes.values().filter(|node| node.member.is_none() && !input.state.is_leaving(node));
     workers.any(|node| input.is_alive(node) && !input.observed.has_heard(node.id))

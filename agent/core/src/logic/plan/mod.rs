@@ -68,11 +68,12 @@ pub struct PlanInput<'a> {
     pub me: NodeId,
     pub now: Now,
     pub clock: &'a ClusterClock,
-    /// This value and the next two: see `Timings`.
+    /// See `Timings` for this field and the next two.
     pub lost_after_ms: u64,
     pub swap_after_ms: u64,
     pub join_expires_ms: u64,
-    /// Commands that only the newer build can read may enter the log once no node has run an older build for this long.
+    /// After an upgrade, all nodes must run the newer build for this long. Only then may the log contain commands that older builds cannot
+    /// read.
     pub older_programs_ms: u64,
     pub has_provider: bool,
     /// Where certificates are ordered. `None`: nowhere.
@@ -127,14 +128,14 @@ pub enum Call {
     Test {
         node: NodeId,
     },
-    /// Deletes the data of a given-up volume, or a repository with copies.
+    /// Deletes the data of a volume that was removed or replaced, or a repository with copies.
     DeleteVolume {
         node: NodeId,
-        /// The full name; `None`: the number is that of a repository.
+        /// The full name of the volume. If it is `None`, `number` identifies a repository instead of a volume.
         name: Option<String>,
         number: u64,
     },
-    /// Copies a volume into the repository with this number, or fills a new volume from there.
+    /// Copies a volume into the repository with this number, or restores a new volume from that repository.
     CopyVolume {
         repository: u64,
         /// The volume's number.
@@ -253,7 +254,8 @@ impl PlanInput<'_> {
         self.clock.waited_ms(stamp_ms, self.now.mono)
     }
 
-    /// The time for counting the launches of the last hour: a clock that jumps must not lift the launch limit.
+    /// Returns the time to use when counting the launches of the last hour. It is capped, so that a jump of the clock cannot lift the
+    /// hourly launch limit.
     fn launches_counted_at(&self) -> u64 {
         self.clock.reading_for(HOUR_MS, self.now.mono)
     }

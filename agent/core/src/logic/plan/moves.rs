@@ -1,4 +1,5 @@
-//! Decides when the next step of a move may begin, and ends a move that cannot succeed. See `state/moves.rs`.
+//! Plans the move of volumes to another node. Decides when the next step may begin, and cancels a move that cannot succeed. See
+//! `state/moves.rs`.
 
 use super::{Decision, PlanInput, placement::FreeCapacity};
 use crate::{
@@ -13,7 +14,7 @@ use crate::{
     },
 };
 
-/// How long a move waits for a lost node. Its services may be stopped meanwhile.
+/// How long a move waits for a lost node. The wait is short, because the services that use the volumes may be stopped meanwhile.
 const WAITS_MS: u64 = 30_000;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -31,9 +32,9 @@ pub(super) fn nodes(moving: &Move) -> [NodeId; 2] {
     [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
 }
 
-/// Whether the present step may begin: the last copy waits until no task can write any more.
+/// Whether the present step may begin. Only the final copy has to wait: it begins when no task can write to the volumes any more.
 pub(super) fn is_ready(state: &State, moving: &Move) -> bool {
-    // The state does not know which volumes the task of a removed service has.
+    // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task may write.
     let may_write = |task: &TaskRecord| {
         let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
         task.node == moving.from && !task.seen.state.ended() && spec.is_none_or(|spec| uses(spec, moving))

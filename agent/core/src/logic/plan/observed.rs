@@ -19,14 +19,14 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A call without an answer for this long counts as lost.
+/// A call that gets no answer for this long is forgotten, so that it can be made again.
 const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
-/// An instance that is missing from this many answers in a row, over this time, counts as unlisted. (EC2's describe answers lag
-/// behind its launches.)
+/// An instance is marked as unlisted once it is missing from this many consecutive answers of the provider, which span at least
+/// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
 const UNLISTED_AFTER: u32 = 3;
 const UNLISTED_AFTER_MS: u64 = 10_000;
-/// Maximum wait between two checks of an order that has not ended, or of a name that does not lead to this cluster.
+/// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
 /// How often the leader checks which pushed images no service needs.
 const LOOK_AT_IMAGES_MS: u64 = 60_000;
@@ -71,7 +71,7 @@ pub struct Found {
     pub problem: String,
     /// In bytes.
     pub memory: Option<u64>,
-    /// The provider does not list the instance. That does not prove that it ended: providers forget machines for a while, and with
+    /// The provider does not list the instance. That does not prove that it ended: providers sometimes omit machines temporarily, and with
     /// another account's credentials no machine is visible.
     pub unlisted: bool,
     absent: u32,
@@ -83,8 +83,8 @@ pub struct Found {
 pub struct Known {
     pub operation: OperationId,
     pub id: Option<String>,
-    /// If the provider's answer omits this instance, that proves nothing, because its node has sent messages or its launch was not answered
-    /// yet.
+    /// True if the instance's node has sent messages recently, or if its launch was not answered yet. Then it proves nothing if the
+    /// provider's answer omits the instance.
     pub expected: bool,
 }
 
@@ -122,7 +122,7 @@ pub struct Observed {
     rolling: BTreeMap<String, (u64, u64)>,
     /// Instances that the provider bills, but that had no live record in the state.
     strays: Vec<(OperationId, String)>,
-    /// Such instances in the provider's newest answer, including those that are already being ended.
+    /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
     pub launches: Launches,
     refusals: Refusals,
@@ -136,7 +136,7 @@ pub struct Observed {
     /// Pushed images that no service needs: when each was pushed, and since when this leader has seen it unused.
     unused_images: BTreeMap<String, (u64, u64)>,
     images_looked_at: Option<u64>,
-    /// Names whose certificates must wait for their next step.
+    /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, Tries>,
     pub dns: DnsRecords,
     /// The newest kind of command that every node understands, and when this value last changed.
@@ -177,7 +177,7 @@ impl Observed {
         self.reach.tested(node, address, obstacle, self.heard_at(node), now);
     }
 
-    /// Records whether the node reaches this leader at the leader's own address, and not only at another one.
+    /// Records whether the node can connect to this leader at the address that the leader advertises.
     pub fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.reach.way_back(node, has_way_back, now);
     }
@@ -233,13 +233,13 @@ impl Observed {
         self.kinds.map(|(_, since)| since)
     }
 
-    /// Records that a person asked at `now` to remove the leader's node.
+    /// Records that an administrator asked at `now` to remove the leader's node.
     pub fn ask_to_step_down(&mut self, now: u64) {
         self.step_down_asked_at = Some(now);
     }
 
-    /// Whether the leader must give its seat to another node that can take it. The client repeats its request for as long as it wants this,
-    /// so the result becomes false soon after the client gives up.
+    /// Whether the leader must give its seat to another node that can take it. The client repeats its request to remove the leader's node
+    /// while it waits, so the result becomes false soon after the client stops waiting.
     pub fn was_asked_to_step_down(&self, now: u64) -> bool {
         self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
     }
@@ -286,8 +286,8 @@ impl Observed {
         self.tries.remove(&key);
     }
 
-    /// The provider refused a launch that began at `began`: the next one waits 1 s, then 2 s, 4 s … 5 min. Launches that were under way
-    /// at the same time count as one.
+    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Launches that
+    /// were under way at the same time count as one.
     pub fn launch_refused(&mut self, why: String, began: u64, now: u64) {
         if self.refusals.count > 0 && began < self.refusals.last_at {
             return;
@@ -323,7 +323,7 @@ impl Observed {
         self.found.entry(operation).or_default()
     }
 
-    /// The provider answered a describe call that began at `began`.
+    /// Records the provider's list of machines. The call for the list began at `began`.
     pub fn described(&mut self, seen: &[InstanceSeen], known: &[Known], began: u64) {
         self.described_at = Some(began);
         let is_known = |seen: &InstanceSeen| known.iter().any(|k| seen.operation == Some(k.operation));
@@ -401,7 +401,7 @@ impl Observed {
         }
         self.orders.retain(|_, tries| tries.not_before + ORDER_WAIT_MS_MAX > now);
         if !self.dns.watch(state) {
-            // The result of a call to the old provider must not count.
+            // The result of a call with the old DNS configuration must be ignored.
             self.end_key(CallKey::Dns);
         }
         self.watch_rollouts(state, now);
@@ -432,7 +432,8 @@ impl Observed {
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let since = self.rolling.entry(name.clone()).or_insert((version, now));
-                // The deadline of an update does not include the time to fetch images, because fetching a large image may take longer.
+                // The deadline of an update does not include the time to fetch images, because fetching a large image alone may exceed the
+                // deadline.
                 if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some()) {
                     *since = (version, now);
                 }
@@ -450,12 +451,13 @@ impl Observed {
         self.orders.get(name).map_or(0, |tries| tries.not_before)
     }
 
-    /// How many steps for this name in a row brought nothing new.
+    /// How many consecutive steps of this name's certificate order made no progress.
     pub fn order_tries(&self, name: &str) -> u32 {
         self.orders.get(name).map_or(0, |tries| tries.failed)
     }
 
-    /// The last step brought nothing new. The next one waits for `wait_ms`, or else 1 s, then 2 s, 4 s … 2 min.
+    /// Records that a step of the certificate order made no progress. The next step waits for `wait_ms`, or by default 1 s, then 2 s, 4 s …
+    /// 2 min.
     pub fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
         let tries = self.orders.entry(name.to_owned()).or_default();
         let own_ms = tries.fail(ORDER_WAIT_MS_MAX);

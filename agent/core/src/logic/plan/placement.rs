@@ -28,16 +28,16 @@ pub struct FreeCapacity<'a> {
 #[derive(Clone)]
 struct Slot<'a> {
     node: &'a NodeRecord,
-    /// Negative if the tasks of this node may use more than it has.
+    /// Negative if the memory limits of the node's tasks add up to more than the node has.
     memory_free: i128,
     cpus_free_milli: i128,
     /// Fixed ports in use; the flag is true for UDP.
     ports: Vec<(u16, bool)>,
     tasks: usize,
-    /// The volumes that tasks on this node still use, each with the service.
+    /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
-    /// Tasks of a removed service have not ended on the node. The state no longer contains their spec, so it is not known which resources
-    /// they use.
+    /// True if tasks of a removed service still run on the node. The state no longer contains their spec, so it is not known which
+    /// resources they use.
     is_unclear: bool,
     /// Size of the orders that the node gets for its tasks, in bytes.
     orders_bytes: usize,
@@ -116,7 +116,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(())
     }
 
-    /// Counts a task as ended, to find out what could be placed then.
+    /// Frees the resources of a task as if it had ended, so that the caller can test what would fit afterwards.
     pub fn without(&mut self, task: &'a TaskRecord) {
         let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else { return };
         let state: &'a State = self.state;
@@ -131,7 +131,7 @@ impl<'a> FreeCapacity<'a> {
     pub fn after_ends(&self) -> FreeCapacity<'a> {
         let mut room = self.clone();
         self.state.tasks.values().filter(|task| !task.wanted).for_each(|task| room.without(task));
-        // The tasks of removed services have ended then, too.
+        // By that time, the tasks of removed services will have ended, too.
         room.slots.values_mut().for_each(|slot| slot.is_unclear = false);
         room
     }
@@ -247,7 +247,7 @@ impl<'a> Slot<'a> {
     }
 }
 
-/// Removes one equal item for each of `which`.
+/// For each item of `which`, removes one equal item from `all`.
 fn remove_each<T: PartialEq>(all: &mut Vec<T>, which: impl Iterator<Item = T>) {
     for one in which {
         if let Some(at) = all.iter().position(|known| *known == one) {

@@ -1,11 +1,12 @@
 //! Finds the nodes that the leader cannot call.
 //!
 //! A node behind a NAT or a firewall can send its reports and run its tasks, so it is alive. But it gets no Raft messages, so it must not
-//! be a manager. Only an attempt to connect shows the difference. The leader tries to connect when a node joins, when its address changes,
-//! and then once a minute, or every 2 s after a failure.
+//! be a manager. The leader can detect such a node only by trying to connect to it. The leader tries to connect when a node joins, when its
+//! address changes, and then once a minute, or every 2 s after a failure.
 //!
-//! The other direction can fail, too: a node finds the leader at one of its seeds, but not at the address that the leader advertises. Then
-//! the leader would never get the node's answers to Raft messages. The node's reports say whether it reaches that address.
+//! The other direction can fail, too: a node finds the leader at one of the node's seeds (the addresses that it is configured to try), but
+//! not at the address that the leader advertises. Then the leader would never get the node's answers to Raft messages. The node's reports
+//! say whether it reaches that address.
 
 use super::{Call, CallKey, Decision, PlanInput, reached::ALIVE_WITHIN_MS};
 use crate::model::{ids::NodeId, io::Obstacle, node::NodeRecord, notice::Problem};
@@ -21,7 +22,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The nodes that the leader cannot call, and then those that do not reach the leader at its address.
+/// Adds a problem for each node that the leader cannot call, and for each node that cannot connect to the leader's advertised address.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     let problem = |node: &NodeRecord, text| Problem::new(format!("node {} unreachable", node.name), text);
     problems.extend(unreachable(input).into_iter().map(|(id, text)| problem(&input.state.nodes[&id], text)));
@@ -29,7 +30,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     problems.extend(alive.filter_map(|node| Some(problem(node, input.why_no_way_back(node)?))));
 }
 
-/// Why the leader cannot connect to these nodes, one sentence for each, with what to do about it.
+/// Returns the nodes to which the leader cannot connect. For each node, one sentence gives the reason and the remedy.
 pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
     let alive = input.state.nodes.values().filter(|node| input.is_alive(node));
     alive.filter_map(|node| Some((node.id, input.why_unreachable(node)?))).collect()

@@ -1,7 +1,7 @@
-//! Remembers to which nodes the leader could connect, and which of them reach the leader at its address.
+//! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
-//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node has sent a message shortly before.
-//! The node counts as unreachable only after a second failure.
+//! An attempt to connect also fails if the node has just stopped. So a failure is ignored unless the node has sent a message shortly
+//! before. The node is considered unreachable only after the second such failure.
 
 use crate::{
     logic::state::State,
@@ -9,9 +9,9 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How long after a successful attempt to connect the leader makes the next one.
+/// The leader's wait after a successful attempt to connect, before it tests the node again.
 const TEST_AGAIN_MS: u64 = 60_000;
-/// How long after a failed attempt to connect the leader makes the next one.
+/// The leader's wait after a failed attempt to connect, before it tests the node again.
 const RETRY_MS: u64 = 2_000;
 /// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
 /// leader.
@@ -32,12 +32,12 @@ struct Known {
     /// The tested address.
     address: String,
     tested_at: u64,
-    /// An attempt succeeded, and at most one failure has counted since then.
+    /// True if an attempt succeeded, and at most one failure has been recorded since then.
     is_reached: bool,
-    /// The time of the first failure that has counted since the last success.
+    /// The time of the first failure that was recorded after the last success.
     failed_since: Option<u64>,
     obstacle: Option<Obstacle>,
-    /// Another call has failed since the last attempt.
+    /// True if some other call to the node has failed since the last attempt to connect.
     is_doubted: bool,
 }
 
@@ -63,7 +63,7 @@ impl Reach {
         }
     }
 
-    /// A call to the node has failed, so the next attempt must not wait for a minute.
+    /// Records that a call to the node has failed, so that the node is tested again after `RETRY_MS` instead of a minute.
     pub fn doubt(&mut self, node: NodeId) {
         if let Some(known) = self.known.get_mut(&node) {
             known.is_doubted = true;
@@ -83,7 +83,8 @@ impl Reach {
         self.known.get(&node).is_some_and(|known| known.is_reached) && !self.no_way_back.contains_key(&node)
     }
 
-    /// Since when the node has not reached the leader's address, if that is so for long enough to be sure.
+    /// Returns the time since which the node has failed to reach the leader's address. Returns `None` until the failure has lasted for
+    /// `NO_WAY_BACK_MS`.
     pub(super) fn no_way_back(&self, node: NodeId, now: u64) -> Option<u64> {
         self.no_way_back.get(&node).copied().filter(|since| since + NO_WAY_BACK_MS <= now)
     }

@@ -1,6 +1,7 @@
 //! Services with a schedule: begins a run when its time has come.
 //!
-//! A run that ends is not repeated before the next time, whatever its result is. If its node is lost, the run has failed.
+//! A run is never retried, even if it fails. The service runs again only at its next scheduled time. If its node is lost, the run has
+//! failed.
 
 use super::{PlanInput, placement::FreeCapacity};
 use crate::model::{
@@ -13,8 +14,8 @@ use crate::model::{
     units::utc,
 };
 
-/// Plans the runs of one service. If a run is due but cannot begin, returns the reason, except if too few nodes are alive: `minimum.rs`
-/// reports that.
+/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns no reason if too few nodes are alive,
+/// because `minimum.rs` reports that problem.
 pub(super) fn plan<'a>(
     input: &PlanInput<'a>,
     service: &'a ServiceRecord,
@@ -53,7 +54,7 @@ pub(super) fn plan<'a>(
     None
 }
 
-/// Whether the task may still run. A task that was given up with its node does not count: the node ends it when it returns.
+/// Whether the task may still run. Returns false for an unwanted task on a lost node, because that node ends the task when it comes back.
 fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
     let is_away = input.state.nodes.get(&task.node).is_none_or(|node| node.state == NodeState::Lost);
     !task.seen.state.ended() && (task.wanted || !is_away)

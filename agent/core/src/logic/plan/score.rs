@@ -1,4 +1,4 @@
-//! Computes how suitable a node is as a manager, and how much better a set of voters becomes by a swap.
+//! Computes how suitable a node is as a manager, and how much a set of voters improves if one voter is swapped for another node.
 //!
 //! | what | points |
 //! |---|---|
@@ -7,14 +7,14 @@
 //! | latency | −4 for each doubling of the round trip of its reports above 8 ms, if it is known |
 //! | zones | −24 for each pair of voters with the same label `zone` |
 //!
-//! A manager has the cluster's keys, so a node's claims about itself count for little. The memory size comes from the provider. If no
-//! provider knows it, the size that the node itself reports counts, but only for a free seat, and only once the node has reported the same
-//! size for ten minutes. What a node reports about itself never lets it replace a voter that is present. The exception is its label `zone`,
-//! which the node may choose unless its token forbids that.
+//! A manager has the cluster's keys, so a node must gain little by lying about itself. The memory size comes from the provider. If no
+//! provider knows it, the score uses the size that the node itself reports. That size is used only to fill a free seat, and only once the
+//! node has reported the same size for ten minutes. What a node reports about itself never lets it replace a voter that is present. The
+//! exception is its label `zone`, which the node may choose unless its token forbids that.
 //!
-//! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the set gains `CLEARLY_BETTER`. So neither
-//! a longer time in the cluster nor a value that varies is enough for a swap. Each swap raises the total score of the set, so the swaps
-//! come to an end.
+//! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the set gains `CLEARLY_BETTER` points. This
+//! threshold is so high that neither a longer time in the cluster nor small fluctuations cause a swap. Each swap raises the total score of
+//! the set, so the swaps come to an end.
 
 use super::PlanInput;
 use crate::model::node::NodeRecord;
@@ -41,8 +41,8 @@ pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
     count(input, node, memory.unwrap_or(0), input.observed.round_trip_ms(node.id).unwrap_or(0))
 }
 
-/// What a set of voters gains if `better` replaces the voter at `place`. A value for which `better` itself is the only source never counts
-/// as better than the replaced voter's value.
+/// Returns the points that a set of voters gains if `better` replaces the voter at index `place`. The candidate could lie about its memory
+/// and its round trip. So if a value comes only from the candidate itself, it is treated as no better than the value of the replaced voter.
 pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
     let worse = voters[place];
     let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();
@@ -52,7 +52,8 @@ pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &No
     let slower = round_trip(better).max(round_trip(worse));
     let gives = count(input, worse, known(worse), round_trip(worse)) - crowding(worse, &others);
     let gain = count(input, better, memory, slower) - crowding(better, &others) - gives;
-    // Time in the cluster alone must not cause a swap. Without this check it could, because a learner needs only `STILL_BETTER`.
+    // Time in the cluster alone must not cause a swap. This needs a check of its own, because the points for time can exceed
+    // `STILL_BETTER`, the threshold for a candidate that is already a learner.
     if gain > time_points(input, better) - time_points(input, worse) { gain } else { gain.min(0) }
 }
 
@@ -80,7 +81,7 @@ fn memory_points(bytes: u64) -> i64 {
     i64::from(doublings) * PER_MEMORY_DOUBLING as i64 + beyond as i64
 }
 
-/// The penalty if `node` votes beside `others` in the same zone.
+/// Returns the penalty for making `node` a voter. It grows with each voter in `others` that is in the same zone.
 pub fn crowding(node: &NodeRecord, others: &[&NodeRecord]) -> i64 {
     let Some(zone) = node.labels.get(ZONE) else { return 0 };
     let same = others.iter().filter(|o| o.id != node.id && o.labels.get(ZONE) == Some(zone)).count();

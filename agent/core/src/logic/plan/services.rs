@@ -4,8 +4,9 @@
 //! may be replaced now, and whether the new version works. So a new leader continues where the last one stopped.
 //! - A task *stays* if it has the version that should run, on a node that may keep it.
 //! - A task *leaves* if its version is replaced or it must leave its node. It counts as a copy until its replacement is up.
-//! - A task is *up* as `TaskRecord::is_up` says: it needs no replacement.
-//! - A task with a volume can run only where the volume is. So it stays on a drained node, and waits for a lost one.
+//! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
+//! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
+//!   to return.
 
 use super::{Decision, PlanInput, placement::FreeCapacity, schedules, single};
 use crate::{
@@ -24,8 +25,8 @@ use std::collections::BTreeMap;
 /// Tasks move away from a node that is lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
-/// An update stops if a new task has ended this often without ever being up. With the default `backoff`, that takes 8 s: a program that
-/// ends while its database is not ready gets some time, and a broken program is noticed soon.
+/// An update stops if a new task has ended this often without ever being up. With the default `backoff`, that takes 8 s. This gives some
+/// time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
 const TRIES: u32 = 5;
 
 /// Why copies are missing, by service.
@@ -69,8 +70,8 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             add("data", format!("service {name} waits: {why}"));
         }
-        // The supervisor clears the error when a task runs. So an error of a running task is newer: part of its output was lost, or the
-        // image of the next version cannot be fetched.
+        // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
+        // start: part of its output was lost, or the image of the next version cannot be fetched.
         if let Some(task) = wanted().find(|t| t.seen.state == TaskState::Running && !t.seen.error.is_empty()) {
             add("output", format!("task {name}.{}: {}", task.number.0, task.seen.error));
         }
@@ -122,7 +123,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     unplaced
 }
 
-/// Forgets unwanted tasks that have ended, and gives up the tasks of lost nodes.
+/// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that they are replaced.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
     // Keep the tasks of `disco run`. Otherwise their service would have no task, and the plan would start a new one.
     let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
@@ -197,8 +198,8 @@ fn has_failed(task: &TaskRecord) -> bool {
 impl<'a> ServicePlan<'a> {
     fn new(input: &'a PlanInput<'a>, service: &'a ServiceRecord, room: &FreeCapacity<'a>) -> ServicePlan<'a> {
         let state = input.state;
-        // An update that waits for another service is like one that has stopped: the copies from before it stay, and lost ones are
-        // replaced.
+        // An update that waits for another service is treated like a stopped update: the copies of the old version keep running, and lost
+        // copies are replaced in the old version.
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.waits_for_others(service).is_some();
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
@@ -236,7 +237,7 @@ impl<'a> ServicePlan<'a> {
         self.commands.push(Command::TaskStop(task.number));
     }
 
-    /// The spec of missing copies.
+    /// Returns the spec with which missing copies are started.
     fn spec(&self) -> &'a ServiceSpec {
         &self.service.specs[&self.target]
     }
@@ -264,8 +265,8 @@ impl<'a> ServicePlan<'a> {
         self.start_first && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Stops old tasks whose successors have no room beside them. Never stops a task that is up if its successor would have no room even
-    /// after the stop.
+    /// Stops old tasks whose successors have no room beside them. A task that is up is stopped only if the stop frees enough room for its
+    /// successor.
     ///
     /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
     fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
@@ -278,7 +279,7 @@ impl<'a> ServicePlan<'a> {
             let mut then = room.clone();
             then.without(task);
             match then.place(&self.service.name, self.target, self.spec(), among) {
-                // Nothing is lost: this version does not run, and another one is wanted.
+                // The successor has no room, but stopping the task does no harm: the task is not up, and its version is being replaced.
                 Err(_) if !task.is_up() && task.version != self.target => {
                     self.stop(task);
                     stopped += 1;
@@ -300,7 +301,7 @@ impl<'a> ServicePlan<'a> {
             Some(node) => self
                 .unplaced
                 .push(format!("node {} is draining, but task {}.{} has no other place: {why}", node.name, task.service, task.number.0)),
-            // The reasons of the other tasks are similar.
+            // Record only the first reason, because the reasons for the other tasks are similar.
             None if self.unplaced.is_empty() => self.unplaced.push(why.to_owned()),
             None => {}
         }
@@ -313,8 +314,8 @@ impl<'a> ServicePlan<'a> {
     /// Plans a service with a number of copies, which may run on any node with room.
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
         let (up, stays) = (self.stays.iter().filter(|t| t.is_up()).count(), self.stays.len());
-        // Without an update, tasks only move to other nodes. Then a task that ends again and again on another node must not prevent tasks
-        // from leaving a drained node.
+        // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
+        // block these moves, so it is not counted as a copy that is still starting (`coming`).
         let ending = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
         let mut coming = stays - up - ending;
         // Place copies that have no task yet at once, without a limit.
@@ -328,8 +329,8 @@ impl<'a> ServicePlan<'a> {
             coming += 1;
         }
         if !placed {
-            // A missing copy that only waits for the end of an old task is on its way. Otherwise, the plan would stop the next old task too
-            // early.
+            // If a missing copy only waits for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the next old
+            // task too early.
             coming += self.input.state.tasks_of(&self.service.name).filter(|task| !task.wanted && !task.seen.state.ended()).count();
         }
         if stays > self.desired {
@@ -365,14 +366,14 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Whether the service would be down until its node has fetched the image of the new version. A task that does not run fetches nothing,
-    /// and its service is down already.
+    /// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
+    /// because then the node does not fetch the image in advance, and the service is down already.
     fn lacks_next_image(&self, task: &TaskRecord) -> bool {
         let next = self.input.state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
         next.is_some_and(|next| task.seen.ready_for != Some(next.version))
     }
 
-    /// There are too many copies: stop those that do not run first, then the newest on the nodes with the most copies.
+    /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies on the nodes with the most copies.
     fn drop_surplus(&mut self) {
         let mut left = self.stays.clone();
         while left.len() > self.desired {
@@ -389,7 +390,8 @@ impl<'a> ServicePlan<'a> {
         let (state, service) = (self.input.state, self.service);
         let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
         let (stays, leaves) = (self.stays.clone(), self.leaves.clone());
-        // A lost node may return with its task. Any other node that may not have a copy must stop its task.
+        // A lost node may return with its task. So that task is kept. On all other nodes that are not eligible for a copy, the task is
+        // stopped.
         let keeps =
             |t: &&TaskRecord| open.iter().any(|n| n.id == t.node) || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost);
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
@@ -450,8 +452,8 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn failure(&self) -> Option<String> {
-        // While the update waits for another service, older tasks stay. They may have failed long ago, so only tasks of the new version
-        // count.
+        // While the update waits for another service, older tasks stay. They may have failed long ago, so check only the tasks of the new
+        // version.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
         if let Some(task) = new().find(|t| has_failed(t)) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());

@@ -1,4 +1,4 @@
-//! Services that `disco run` has made: each has one task for one program, and is removed as soon as the program has ended.
+//! Plans the services that `disco run` creates. Such a service has one task, and is removed as soon as the task's program has ended.
 
 use super::PlanInput;
 use crate::model::{

@@ -2,7 +2,7 @@
 //! afterwards.
 //!
 //! The replicated limit (`State::kinds_allowed`) rises automatically once this leader has seen every node run the newer build for an hour.
-//! A person can also raise it earlier. Until then each node can return to its previous program.
+//! An administrator can raise it earlier. Until the limit rises, each node can return to its previous program.
 
 use super::{Decision, PlanInput};
 use crate::{
@@ -18,7 +18,8 @@ use crate::{
 };
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // `kinds_known` does not count lost nodes outside the group, but a membership change in progress may be adding such a node.
+    // Wait while the membership changes. `kinds_known` ignores lost nodes outside the Raft group, but the change may be adding such a node
+    // to the group.
     if input.membership.pending || input.state.destroying {
         return;
     }
@@ -35,10 +36,10 @@ pub fn kinds_known(state: &State, group: &Membership) -> u32 {
     counted(state, group).map(|n| n.commands_known).min().unwrap_or_default()
 }
 
-/// The newest kind to allow if a person finishes the upgrade now.
+/// The newest kind to allow if an administrator finishes the upgrade now.
 ///
 /// # Errors
-/// The reason why it is not possible now, as text for a person: for example the node that still runs an older program.
+/// The reason why it is not possible now, as text for the user: for example the node that still runs an older program.
 pub fn kinds_to_allow(input: &PlanInput) -> Result<u32, String> {
     let newest = counted(input.state, input.membership).map(|n| n.commands_known).max().unwrap_or_default();
     let old = counted(input.state, input.membership).find(|n| n.commands_known < newest);
@@ -49,7 +50,7 @@ pub fn kinds_to_allow(input: &PlanInput) -> Result<u32, String> {
     }
 }
 
-/// Whether the node's program could not read the log.
+/// Whether the node's program is too old to read all commands that the log may contain.
 pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
     node.commands_known < state.kinds_in_use.max(state.kinds_allowed())
 }
@@ -63,7 +64,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     }
 }
 
-/// Information for people about an upgrade that is not finished. It is not a problem.
+/// Returns a status note about an unfinished upgrade. The status does not list an unfinished upgrade as a problem.
 pub fn note(input: &PlanInput) -> Option<String> {
     let newest = counted(input.state, input.membership).map(|n| n.commands_known).max().unwrap_or_default();
     if newest <= input.state.kinds_allowed() {

@@ -1,7 +1,7 @@
-//! Tells people which services will run as a different Unix user than they do now, before that happens.
+//! Warns administrators in advance if services will run as a different Unix user.
 //!
-//! Machines that were installed by an earlier release run all tasks as the node's own user. When they get a runner with root's rights, each
-//! service gets a user of its own, which cannot use the files of the node's own user.
+//! Machines that were installed by an earlier release run all tasks as the node's own user. When such a machine gets a runner with root's
+//! rights, each service gets its own Unix user. The service can then no longer use files that belong to the node's own user.
 
 use super::PlanInput;
 use crate::model::{
@@ -16,7 +16,7 @@ use std::collections::BTreeSet;
 /// At most this many files are named for each service.
 const PATHS_MAX: usize = 16;
 
-/// Information for people about machines whose tasks still run as the node's own user.
+/// Returns a status note about machines whose tasks still run as the node's own user.
 pub fn note(input: &PlanInput) -> Option<String> {
     let former: Vec<&NodeRecord> = with_users(input, TaskUsers::Former).filter(|node| node.state != NodeState::Lost).collect();
     let first = former.first()?;
@@ -30,7 +30,7 @@ pub fn note(input: &PlanInput) -> Option<String> {
     ))
 }
 
-/// The services of a project that will run as other users, and the files that they name.
+/// The services of a project that will run as other users, and the absolute paths in their declarations.
 pub fn user_changes(input: &PlanInput, project: &Project, declaration: &Declaration) -> Vec<UserChange> {
     let known = declaration.services.iter().filter(|(name, spec)| spec.user.is_none() && input.state.services.contains_key(*name));
     let change = |(name, spec): (&String, &ServiceSpec)| {

@@ -1,4 +1,4 @@
-//! Deletes the data of given-up volumes when their time is over.
+//! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
 use crate::model::{
@@ -10,7 +10,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {
         let (node, number) = (volume.record.node, volume.record.number);
         if !volume.is_over {
-            // A clock that jumps must not delete data.
+            // Use `waited_ms`, so that a jump of the clock cannot delete the data too early.
             if volume.kept_ms().is_some_and(|kept_ms| input.waited_ms(volume.since_ms) >= kept_ms) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
@@ -24,7 +24,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// Whether a task that may have the volume has not ended yet. A task that is just starting would create the deleted folder again.
+/// Whether a task that may use the volume is still active. The deletion waits for such a task, because a task that is just starting would
+/// create the deleted folder again.
 fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
     let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
     ending.any(|task| {

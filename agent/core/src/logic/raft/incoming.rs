@@ -6,7 +6,7 @@ use raft::eraftpb::{Message, MessageType};
 use std::sync::Arc;
 
 impl Consensus {
-    /// The sender that a peer's message names. Nothing in the message is verified yet.
+    /// Returns the sender field of a peer's message. Nothing in the message is verified yet.
     pub fn claimed_sender(bytes: &[u8]) -> Option<MemberId> {
         decode::<Message>(bytes, "message").ok().map(|m| MemberId(m.from))
     }
@@ -21,7 +21,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// Processes a snapshot whose data was sent beside the message.
+    /// Processes a snapshot whose data was sent separately from the message.
     pub fn step_snapshot(&mut self, from: MemberId, bytes: &[u8], data: Vec<u8>) -> Result<(), String> {
         let message = self.checked(from, bytes)?;
         if message.get_msg_type() != MessageType::MsgSnapshot {
@@ -82,7 +82,7 @@ impl Consensus {
     }
 
     fn step_checked(&mut self, mut message: Message) {
-        // This message tells the member to start an election, which it must not do now (see `tick`).
+        // This message tells the member to start an election, but a member must not do that while it installs a snapshot (see `tick`).
         if message.get_msg_type() == MessageType::MsgTimeoutNow && self.is_installing() {
             return;
         }

@@ -97,7 +97,7 @@ impl MemoryLog {
         self.entries.back().map_or(self.truncated.0, |e| e.index)
     }
 
-    /// Whether a newer snapshot was wanted since the last call.
+    /// Whether a peer has needed a newer snapshot since the last call of this function.
     pub(super) fn take_wants_newer(&self) -> bool {
         self.wants_newer.take()
     }
@@ -164,7 +164,7 @@ impl Storage for MemoryLog {
             self.wants_newer.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        // The data is sent beside the message, which contains only the snapshot's position.
+        // The data is sent separately from the message, which contains only the snapshot's position.
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = self.snapshot.0;

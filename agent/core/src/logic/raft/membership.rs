@@ -11,8 +11,9 @@ pub struct Membership {
     /// Voters of the configuration that the group is leaving. If there are any, the configuration is joint: a decision needs a majority of
     /// the old voters and a majority of the new voters.
     pub outgoing: Vec<MemberId>,
-    /// True on the leader while a change is proposed but not applied yet. Also true while a change is complete, but this node has not
-    /// stored that durably. After a restart, the node would still need the old members, so no member may give up its seat yet.
+    /// True on the leader while a change is proposed but not applied yet. Also true while a change is applied, but this node has not yet
+    /// stored durably that the change is committed. If the node restarted at that point, it would still need the old members. So no member
+    /// may give up its seat yet.
     pub pending: bool,
 }
 
@@ -49,7 +50,7 @@ pub enum Change {
         learners: Vec<MemberId>,
         remove: Vec<MemberId>,
     },
-    /// Leaves the joint configuration. (raft-rs' own auto-leave may never happen.)
+    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not always carry out its automatic leave.
     LeaveJoint,
     RemoveLearner(MemberId),
 }

@@ -1,9 +1,9 @@
 //! The adapter over raft-rs: the only module that uses it.
 //!
-//! It turns each `Ready` into ordered outputs: messages that may be sent now, one batch to make durable, messages that must wait until that
-//! batch is durable, and entries to apply. Only one batch is written at a time. New data is collected for the next batch. Election timeouts
-//! come from the seed, never from raft-rs' own random numbers, so that a run can be replayed. Messages from peers are checked first,
-//! because raft-rs trusts them and panics if they are invalid.
+//! It turns each `Ready` (raft-rs' bundle of pending work) into ordered outputs: messages that may be sent now, one batch to make durable,
+//! messages that must wait until that batch is durable, and entries to apply. Only one batch is written at a time. New data is collected
+//! for the next batch. Election timeouts come from the seed, never from raft-rs' own random numbers, so that a run can be replayed.
+//! Messages from peers are checked first, because raft-rs trusts them and panics if they are invalid.
 
 mod codec;
 mod incoming;
@@ -82,7 +82,7 @@ pub struct Output {
     /// Replace the state by this snapshot before applying the committed entries.
     pub restore: Option<(u64, Arc<Vec<u8>>)>,
     pub committed: Vec<Committed>,
-    /// Reads (by context) that may be answered once this index is applied.
+    /// Confirmed reads as pairs of context and log index. A read may be answered once its index is applied.
     pub reads: Vec<(u64, u64)>,
     pub membership_changed: bool,
 }
@@ -122,8 +122,8 @@ pub struct Consensus {
     forgetful: Option<MemberId>,
 }
 
-/// The batch that starts a new group of one: a snapshot at `index` whose only member is this voter.
-/// (The first membership cannot be in the log: a new member that replays the log would have no membership to apply the change to.)
+/// The batch that starts a new group of one: a snapshot at `index` whose only member is this voter. The first membership cannot be a log
+/// entry, because such an entry only changes a membership that already exists.
 pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -> Batch {
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
@@ -198,8 +198,8 @@ impl Consensus {
     }
 
     pub fn tick(&mut self) {
-        // While a snapshot is not durable yet, raft-rs counts entries that no longer exist as unapplied. It would panic if it started an
-        // election. A node that does not have its state yet must not lead anyway.
+        // While a snapshot is not durable yet, raft-rs believes that the entries replaced by the snapshot are still unapplied. It would
+        // panic if it started an election. A node that does not have its state yet must not lead anyway.
         if self.is_installing() || self.must_not_elect_itself() {
             return;
         }
@@ -296,7 +296,7 @@ impl Consensus {
         self.compaction = Some(SnapshotRecord { index, meta, data: state, reset_log: false });
     }
 
-    /// Whether a peer needs a newer snapshot than the current one. After it has returned true, it returns false until raft-rs asks again.
+    /// Whether a peer needs a newer snapshot than the current one. Calling this function clears the flag.
     pub fn take_wants_snapshot(&mut self) -> bool {
         self.node.store().take_wants_newer()
     }
@@ -348,9 +348,9 @@ impl Consensus {
             self.node.mut_store().hard_state = hard_state.clone();
             self.unsaved_commit = true;
         }
-        // If only the commit index is new, it may wait for the next batch, because after a restart the node gets it again from the leader
-        // or from the entries. But the commit of a membership change is saved now: if a voter is lost for good, the others may need to know
-        // that the change is complete.
+        // A new commit index alone may wait for the next batch, because a restarted node learns it again from the leader or the entries.
+        // But the commit of a membership change is saved now. If a voter is lost permanently, the remaining voters may need to know that
+        // the change is complete.
         let changes = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let membership = ready.committed_entries().iter().any(changes);
         let save = ready.must_sync() || batch.snapshot.is_some() || !batch.entries.is_empty() || membership;
@@ -434,7 +434,7 @@ impl Consensus {
         Ok(())
     }
 
-    /// The batch is durable: returns the messages that waited for it.
+    /// Called when a batch is durable. Returns the messages that had to wait for that batch.
     pub fn persisted(&mut self, number: u64) -> Vec<Outgoing> {
         let Some(outstanding) = self.outstanding.take_if(|o| o.number == number) else { return Vec::new() };
         self.reconfigured_in.take_if(|batch| *batch == number);
@@ -458,7 +458,7 @@ impl Consensus {
         for mut message in messages.into_iter().filter(|message| self.may_send(message)) {
             let to = MemberId(message.to);
             if message.get_msg_type() == MessageType::MsgSnapshot {
-                // A newer snapshot may exist since raft-rs wrote the message: the message must describe the data that is sent with it.
+                // A newer snapshot may have been made since raft-rs wrote the message. Update the message to match the data that is sent.
                 let (index, term, conf) = self.node.store().snapshot_meta();
                 *message.mut_snapshot().mut_metadata() = snapshot_meta(index, term, conf);
                 out.push(Outgoing::Snapshot { to, message: encode(&message), data: self.node.store().snapshot_data() });

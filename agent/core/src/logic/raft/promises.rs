@@ -13,8 +13,8 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// Values for the `context` field of a rejection. Both ask the leader to find the end of this member's log again. `FORGOTTEN` also says
-/// that entries are certainly missing. An older build ignores such a rejection.
+/// Values for the `context` field of a rejection. Both values ask the leader to probe again where this member's log ends. `FORGOTTEN` also
+/// says that entries are certainly missing. An older build ignores such a rejection.
 const FORGOTTEN: &[u8] = b"forgotten";
 const UNSURE: &[u8] = b"unsure";
 
@@ -23,7 +23,7 @@ const UNSURE: &[u8] = b"unsure";
 pub struct Supported {
     /// The candidate's log must end here or later.
     pub log: LogPosition,
-    /// The candidate's term must be higher: the member may have voted in this term.
+    /// The candidate's term must be higher than this term, because the member may already have voted in this term.
     pub after_term: u64,
 }
 
@@ -42,7 +42,7 @@ impl Consensus {
         }
     }
 
-    /// Makes this member a follower without a leader, in this term or in its own if that is higher.
+    /// Makes this member a follower without a leader, in `term` or in the member's current term, whichever is higher.
     pub fn follow_in(&mut self, term: u64) {
         self.node.raft.become_follower(term.max(self.term()), raft::INVALID_ID);
         self.draw_timeout();
@@ -58,7 +58,7 @@ impl Consensus {
         LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
     }
 
-    /// The member that, according to the last message, has lost entries that it had acknowledged. It may be this member.
+    /// Returns the member that was just found to have lost entries that it had acknowledged. That member may be this one.
     pub fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
@@ -78,7 +78,8 @@ impl Consensus {
         !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()
     }
 
-    /// A member that supports no candidate may be a clone of another node. The others must not mistake its messages for the original's.
+    /// Whether the message may be sent. A member that supports no candidate sends no pre-vote requests, because it may be a clone of
+    /// another node. The other members must not mistake the clone's messages for messages of the original.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
     }
@@ -107,9 +108,11 @@ impl Consensus {
         }
     }
 
-    /// A heartbeat makes a member commit entries without comparing them with the leader's, because the member has acknowledged them. But an
-    /// old disk may lack them, or have entries of an earlier leader in their place. A log certainly matches the leader's only if it ends in
-    /// the leader's term.
+    /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's log, and asks the leader to probe again.
+    ///
+    /// Normally a member commits up to that index without comparing entries, because it has acknowledged these entries before. But a disk
+    /// that was restored from an old copy may lack the entries, or have entries of an earlier leader in their place. A log certainly
+    /// matches the leader's log only if its last entry is from the leader's term.
     fn check_commit(&mut self, heartbeat: &mut Message) {
         let is_missing = heartbeat.commit > self.last_index();
         if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {

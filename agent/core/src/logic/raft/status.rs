@@ -73,9 +73,9 @@ impl Consensus {
         self.reconfigured_in.is_some()
     }
 
-    /// Whether this peer has nearly the whole log (leader only), and durably knows the group's membership. A voter may crash and lose data
-    /// that it had not written yet. It must still know the other members then, because they may be the only ones left that can elect a
-    /// leader.
+    /// Whether this peer has nearly the whole log (leader only), and durably knows the group's membership. The membership must be durable
+    /// because the peer may crash and lose unwritten data. After the restart it must still know the other members, which may be the only
+    /// ones left that can elect a leader.
     pub fn is_caught_up(&self, member: MemberId) -> bool {
         let Some(progress) = self.node.raft.prs().get(member.0) else { return false };
         // Use `matched` in every progress state, because it is always certain. After a snapshot, a peer stays in the state `Probe` while
@@ -84,7 +84,7 @@ impl Consensus {
         progress.state != ProgressState::Snapshot && progress.recent_active && nearly
     }
 
-    /// The member with the longest log among these (leader only): the best one to transfer leadership to.
+    /// Returns the member of `among` that has the longest log, and so is the best target for a transfer of leadership. Leader only.
     pub fn most_caught_up(&self, among: &[MemberId]) -> Option<MemberId> {
         among.iter().copied().max_by_key(|m| (self.node.raft.prs().get(m.0).map_or(0, |p| p.matched), u64::MAX - m.0))
     }

@@ -1,4 +1,5 @@
-//! Which certificates the drivers must accept, according to the newest state or the last answer to a report.
+//! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes from the newest state or the last answer
+//! to a report.
 
 use super::Replica;
 use crate::model::{
@@ -9,7 +10,7 @@ use std::sync::Arc;
 
 impl Replica {
     /// Sends the drivers the newest list of nodes and their keys, the leader and the CAs, if any of these changed. The drivers check
-    /// certificates against them.
+    /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
         let access = self.access_now();
         if self.access.as_deref() != Some(&access) {

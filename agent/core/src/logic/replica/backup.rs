@@ -1,5 +1,5 @@
-//! The cluster's own backup: a manager makes it for a person, the leader stores it in the bucket every night, and the first node of a new
-//! cluster restores it.
+//! Handles the backup of the cluster's own state. Any manager creates a backup when an administrator asks for one, and the leader uploads a
+//! backup to the bucket every night. The first node of a new cluster can restore a backup.
 //!
 //! The replicated state does not record the uploads. A new leader stores the backup once more, which does no harm.
 
@@ -41,7 +41,7 @@ pub(super) struct Uploads {
 }
 
 impl Replica {
-    /// `index`: the backup must contain this log entry.
+    /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(super) fn handle_backup(&mut self, ticket: Ticket, index: u64) {
         if self.config.keyring.is_none() || self.applied < index {
             return self.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
@@ -52,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// `None`: no person has chosen a passphrase.
+    /// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
     fn plain_backup(&self) -> Option<PlainBackup> {
         let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &self.config.keyring.as_ref()?.secrets_key);
         let key = Sealer::new(secrets_key).open(&codec::encode(&name), &self.state.secrets.as_ref()?.get(&name)?.sealed)?;
@@ -121,7 +121,8 @@ impl Replica {
         Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
     }
 
-    /// Replaces the state as a recovery does, so this node must be alone. `nodes`: how many nodes the cluster is going to have.
+    /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must be the only node of its cluster. `nodes`
+    /// is the number of nodes that the cluster is going to have.
     pub(super) fn handle_restore(&mut self, ticket: Ticket, content: &SecretValue, nodes: u32) {
         let backup = match ClusterBackup::read(content.as_bytes()) {
             Ok(backup) => backup,

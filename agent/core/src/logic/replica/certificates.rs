@@ -1,4 +1,5 @@
-//! Gets certificates from an authority, on the leader: finds the keys that a step needs, and makes a log command from its result.
+//! Runs on the leader and gets TLS certificates from a certificate authority. `plan/certificates.rs` decides on each step. This file
+//! decrypts the keys that the step needs, and turns the step's result into a log command.
 
 use super::Replica;
 use crate::{
@@ -25,16 +26,16 @@ use std::collections::BTreeSet;
 /// The name under which the key of the account is encrypted. It contains a space, so no host name is equal to it.
 const ACCOUNT: &str = "acme account";
 
-/// After this many checks of a name, which take some minutes, an order begins even if this node cannot connect to the addresses of the
-/// name.
+/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (some minutes), the order
+/// begins even if this node cannot connect to the name's addresses.
 const LOOKS_BEFORE_ORDER: u32 = 8;
 
 /// After this many failed checks of a name, which take some seconds, the status shows the reason. The first failures are not shown, because
 /// in a new cluster the first checks come too early to succeed.
 const LOOKS_BEFORE_REPORT: u32 = 4;
 
-/// If a person's certificate has expired according to the cluster's clock, it is read again after this long, because the clock may have
-/// been wrong.
+/// If a certificate that the user supplied has expired according to the cluster's clock, it is read again after this long, because the
+/// clock may have been wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
 impl Replica {
@@ -50,7 +51,7 @@ impl Replica {
         self.effects.push_back(Effect::Certify { id: self.call_id(id), call });
     }
 
-    /// `None`: the state no longer has what the step needs.
+    /// Builds the call for a step. Returns `None` if the state no longer has the data that the step needs.
     fn certificate_call(&self, step: &CertificateStep) -> Option<CertificateCall> {
         let name = match step {
             CertificateStep::MakeAccount => return Some(CertificateCall::MakeAccount),
@@ -74,7 +75,7 @@ impl Replica {
         Some(CertificateCall::Continue { name, authority, account, url: order.url.clone(), key, dns })
     }
 
-    /// The result of a step. It becomes a log command at once, because the next plan must know it.
+    /// Handles the result of a step. The result becomes a log command at once, because the next plan must know it.
     pub(super) fn handle_certified(&mut self, id: u64, name: &str, outcome: Certified) {
         let now = self.now.mono;
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
@@ -90,12 +91,13 @@ impl Replica {
         if !self.execute(Decision::Propose(command))
             && let Some(leading) = &mut self.leading
         {
-            // The state does not know the result. Without a wait, the authority would get the same request again and again.
+            // The proposal failed, so the state will not record the result and the plan will repeat the step. Without a wait, the authority
+            // would get the same request again and again.
             leading.observed.order_waits(name, None, now);
         }
     }
 
-    /// What the result of a step changes in the state.
+    /// Returns the command that records the result of a step in the state, if the result changes anything.
     fn after_step(&self, name: &str, outcome: Certified) -> Option<Command> {
         let record = self.state.certificate(name);
         let url = || Some(record?.order.as_ref()?.url.clone());
@@ -150,7 +152,7 @@ impl Replica {
         Some(Command::Certificate(change))
     }
 
-    /// The certificates of all public names. If the cluster orders no certificates, lists only those that people have supplied.
+    /// The certificates of all public names. If the cluster orders no certificates, lists only those that users have supplied.
     pub(super) fn certificates_view(&self) -> Vec<CertificateView> {
         let now_ms = self.clock.reading(self.now.mono);
         let view = |name: &str| {
@@ -168,7 +170,8 @@ impl Replica {
         self.state.public_hosts().into_iter().filter(has_one).map(view).collect()
     }
 
-    /// Gives a node that serves public names their certificates, and what it needs to answer challenges.
+    /// Adds the certificates of the public names to a node's table. Also adds the account's thumbprint, which the node needs to answer ACME
+    /// challenges.
     pub(super) fn add_certificates(&self, table: &mut IngressTable) {
         if table.routes.is_empty() {
             return;
@@ -192,7 +195,7 @@ impl Replica {
     }
 }
 
-/// The name with which `Sealer` encrypts the key. No secret is encrypted with such a name.
+/// Returns the name that `Sealer` binds to the encrypted key. The prefix keeps it distinct from the names of secrets.
 fn belongs_to(name: &str) -> Vec<u8> {
     format!("certificate key: {name}").into_bytes()
 }

@@ -36,17 +36,18 @@ pub struct Config {
     pub instance: Option<String>,
     /// Raw ed25519 public key, 32 bytes.
     pub public_key: Vec<u8>,
-    /// Only voters and learners have one.
+    /// The cluster's private keys. Only voters and learners have them.
     pub keyring: Option<Keyring>,
     /// Set on a node that starts a new cluster; ignored once the node is a member.
     pub originate: Option<Genesis>,
     /// The addresses to which this node sends reports while it knows no manager.
     pub seeds: Vec<ManagerAddress>,
-    /// The node's last orders, as stored in the data directory.
+    /// The last orders (the tasks to run) that the node got from a leader, as stored in the data directory.
     pub assignment: Option<Orders>,
     /// Whether this node's provider can launch machines.
     pub has_provider: bool,
-    /// Where the cluster orders certificates if cluster.js does not say it. `None`: nowhere, because no authority can reach this cluster.
+    /// Where the cluster orders certificates if cluster.js names no authority. If this is `None`, the cluster orders none, because no
+    /// authority can reach this cluster.
     pub authority: Option<CertificateAuthority>,
     /// Whether this node's tasks end when the daemon is asked to stop; otherwise they keep running.
     pub on_stop_end_tasks: bool,
@@ -54,13 +55,15 @@ pub struct Config {
     pub clients_max: usize,
     pub timings: Timings,
     pub build: Build,
-    /// Set while the program is not confirmed yet (`Input::Confirmed`). An unconfirmed program may compute a wrong state. So this node
-    /// leads only if no other node can. It also writes no snapshot, because a wrong snapshot would still exist after the return to the
-    /// previous program. The value is the newest kind of command that the previous program understands: this node reports no newer kind,
-    /// because the previous program may run again.
+    /// Set after an upgrade, until the new program is confirmed (`Input::Confirmed`). An unconfirmed program may compute a wrong state. So
+    /// this node leads only if no other node can. It also writes no snapshot, because a wrong snapshot would survive a rollback to the
+    /// previous program.
+    ///
+    /// The value is the newest kind of command that the previous program understands. This node reports no newer kind, because the previous
+    /// program may run again.
     pub on_trial: Option<u32>,
     pub task_users: TaskUsers,
-    /// The rule of the machine's time zone (see `Zone::parse`); empty: UTC.
+    /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
     pub time_zone: String,
 }
 
@@ -114,7 +117,7 @@ pub struct Timings {
     pub election_min_ms: u64,
     pub election_max_ms: u64,
     pub lost_after_ms: u64,
-    /// How long a better node must be ready, and the voters unchanged, before the node replaces a voter.
+    /// A better node replaces a voter only after the node has been ready, and the set of voters unchanged, for this long.
     pub swap_after_ms: u64,
     /// If a daemon gets no answer from a manager for this long after its start, it follows its last stored orders.
     pub alone_after_ms: u64,
@@ -124,7 +127,7 @@ pub struct Timings {
     pub older_programs_ms: u64,
     /// The cluster's time is set back after most voters' clocks were behind it for this long.
     pub set_back_after_ms: u64,
-    /// How long a problem must last before it is posted, and be absent before its end is posted.
+    /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once it has been absent this long.
     pub notice_after_ms: u64,
     /// Minimum time for which answers to requests are remembered.
     pub answers_kept_ms: u64,

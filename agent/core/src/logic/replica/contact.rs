@@ -1,8 +1,8 @@
-//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports, and the answers name the
-//! managers.
+//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports about itself, and the
+//! answers list the managers.
 //!
-//! Raft members get messages from the leader, so they send no reports. All other nodes, and members without contact to a leader, send a
-//! report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
+//! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
+//! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
 use super::{
     Replica,
@@ -36,7 +36,8 @@ pub(super) struct Contact {
     managers: Vec<Peer>,
     removed: Vec<NodeId>,
     authorities: Authorities,
-    /// The manager that made this node a member. Needed until the state contains the seat of each node.
+    /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
+    /// the seats of the other nodes.
     added_by: Option<NodeId>,
     /// For each member that is missing in the state: the node that last sent messages as this member.
     senders: BTreeMap<MemberId, NodeId>,
@@ -58,7 +59,8 @@ pub(super) struct Contact {
 
 /// A node counts as unreachable for this long after a failure to reach it.
 const SILENT_FOR_MS: u64 = 10_000;
-/// Members without a leader ask each other for votes more often than this. So a member that is silent for longer counts as missing.
+/// While there is no leader, a member that is silent for this long is considered missing. A live member would ask for votes more often than
+/// this.
 const MISSED_AFTER_MS: u64 = 5_000;
 
 impl Contact {
@@ -121,7 +123,8 @@ impl Contact {
         self.senders.insert(member, node);
     }
 
-    /// Records that `member` sent a message at `now`. Drops old entries once the map has as many members as a joint configuration can have.
+    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once the map has twice the maximum number of
+    /// managers.
     pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
         if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
             self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
@@ -190,7 +193,7 @@ impl Replica {
             _ if self.seat_change.is_some() => false,
             None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
             Some(_) if self.leading.is_some() => self.possible_managers().next().is_some(),
-            // The state names all known nodes only after the stored log is applied.
+            // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
             Some(consensus) if self.returning.is_asking() => self.applied >= consensus.commit_index(),
             Some(_) if self.is_behind() => true,
             Some(consensus) => {
@@ -203,7 +206,8 @@ impl Replica {
                 // If this node gets the leader's messages but cannot answer them, only a report can inform the leader.
                 let unanswered = consensus.leader().is_some_and(|leader| self.is_silent(leader));
                 let silent = leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
-                // Each new leader must warn people that tasks run as the node's own user.
+                // If this node's tasks still run as the node's own Unix user, report that to each new leader, so that the status can warn
+                // about it.
                 let must_warn = self.config.task_users == TaskUsers::Former
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
@@ -266,8 +270,8 @@ impl Replica {
     }
 
     pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
-        // If this node runs from a copied data folder, the original node answers at the recorded address. So try that address first: the
-        // other members must learn about the copy before they learn its new address.
+        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
+        // So try that address first, because the other members must learn that this node is a clone before they learn its address.
         let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
@@ -288,7 +292,7 @@ impl Replica {
         Some(self.contact.asked_at.map_or(due, |at| at + REPORT_FORGOTTEN_AFTER_MS))
     }
 
-    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because of news about tasks.
+    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
         let may_report = self.seat_change.is_none();
         let routine = self.wants_to_report().then_some(self.contact.next_report);

@@ -1,4 +1,4 @@
-//! The leader lets nodes copy volumes, and records the results.
+//! Runs on the leader: orders nodes to copy, restore and move volumes, and records the results.
 
 use super::Replica;
 use crate::{
@@ -22,7 +22,8 @@ use crate::{
 const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Replica {
-    /// Begins the work on this volume. `None`: the state has changed, and there is nothing to do.
+    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan, so that there is nothing to
+    /// do.
     pub(super) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
         let keeper = match self.state.repository(repository)?.keeper {
             Keeper::Node(node) => Ok(Access::Node(self.with_address(node)?)),
@@ -45,7 +46,7 @@ impl Replica {
         let new = state.given_up_volumes().find(|new| new.record.number == volume);
         let (name, record) = new.map(|new| (new.name.as_str(), &new.record)).or_else(|| state.volume_by_number(volume))?;
         let at_ms = self.clock.reading(self.now.mono);
-        // Moves and restores take all files, as fast as possible.
+        // These defaults are for moves and restores, which skip no files and have no rate limit.
         let plain = CopyOrder {
             repository,
             keeper,
@@ -96,7 +97,8 @@ impl Replica {
         Some((node, self.state.nodes.get(&node)?.address.clone()))
     }
 
-    /// `None`: the repository is not in a bucket. The error says that the secret with the key is missing.
+    /// Returns the location and the access key for a repository in a bucket, or `None` if the repository is on a node. Returns an error if
+    /// the secret with the access key is missing.
     fn bucket_access(&self, number: u64) -> Option<Result<BucketAccess, String>> {
         let repository = self.state.repository(number)?;
         let folder = repository.folder(self.state.cluster, number)?;
@@ -113,8 +115,8 @@ impl Replica {
         let is_own = self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
         match access {
             Ok(access) if is_own && !never_worked => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
-            // A person has removed the key, the bucket may not exist, or the files belong to an earlier cluster. Any files stay there, but
-            // the record must not stay for ever.
+            // The files are not deleted in three cases: the access key was removed, no copy ever succeeded (so the bucket may not exist),
+            // or the files belong to an earlier cluster. Report success anyway, so that the record does not stay in the state for ever.
             _ => self.handle_node_answer(key, true),
         }
     }
@@ -130,7 +132,7 @@ impl Replica {
         Some(SecretValue::new(derived_key(&keyring.secrets_key, &format!("disco copies {name}")).to_vec()))
     }
 
-    /// `volume` and `step`: as in the order.
+    /// Handles the outcome of a `CopyOrder`. `volume` and `step` have the values from that order.
     pub(super) fn handle_copied(&mut self, repository: u64, volume: u64, step: Option<(u64, MoveStep)>, outcome: CopyOutcome) {
         let key = CallKey::CopyVolume(step.map_or(volume, |(new, _)| new));
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.observed.is_under_way(key)) else { return };

@@ -1,4 +1,4 @@
-//! Notices slow and full disks of managers, so that people learn why elections fail or a node stops.
+//! Notices slow and full disks of managers, so that administrators learn why elections fail or a node stops.
 //!
 //! A manager must store a vote or an entry before it answers. So its disk delays elections and writes.
 
@@ -6,10 +6,10 @@ use super::Replica;
 use crate::model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
 use std::collections::BTreeMap;
 
-/// The slowest write counts for at least this long, and for at most twice as long.
+/// The duration of the slowest write is remembered for at least this long, and for at most twice as long.
 const WINDOW_MS: u64 = 30_000;
-/// If a manager has not sent anything for this long, nothing is known about the speed of its disk. A full disk may be the reason for the
-/// silence.
+/// If a manager has not sent anything for this long, nothing is known about the speed of its disk. Its last report of a full disk is still
+/// shown, because the full disk may be the reason for the silence.
 const HEARD_WITHIN_MS: u64 = 10_000;
 
 #[derive(Debug, Default)]
@@ -19,7 +19,7 @@ pub(super) struct Disks {
     /// The slowest writes of this window and of the one before, in milliseconds.
     slowest: [u64; 2],
     window_since: u64,
-    /// How many bytes are free, if that is too little.
+    /// The number of free bytes. Set only if the disk is almost full.
     free: Option<u64>,
     /// What each other manager has sent, and when.
     heard: BTreeMap<NodeId, (DiskFacts, u64)>,

@@ -1,4 +1,4 @@
-//! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which ones.
+//! The leader's calls that set the DNS records of public names. `plan/dns.rs` decides which calls to make.
 
 use super::Replica;
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
 use core::net::IpAddr;
 
 impl Replica {
-    /// `None`: the cluster sets no DNS records.
+    /// Returns the DNS provider and its credentials, or `None` if the cluster sets no DNS records.
     pub(super) fn dns_access(&self) -> Option<DnsAccess> {
         let provider = self.state.settings.dns.filter(|_| self.state.sets_dns())?;
         let secret = SecretName::new(Project::FIRST, ROUTE53);

@@ -1,8 +1,9 @@
 //! Notices that two processes run as one node, because a data folder was copied to another machine.
 //!
-//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place. While
-//! that process keeps sending messages, the reports of the other process are refused. So the other process gets no orders and no Raft
-//! messages. No process is stopped: only a person knows which machine has the right data.
+//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place, which
+//! means that the cluster treats it as the real node. While that process keeps sending messages, the reports of the other process are
+//! refused. So the other process gets no tasks to run and no Raft messages. No process is stopped, because only an administrator knows
+//! which machine has the right data.
 
 use super::Replica;
 use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
@@ -12,7 +13,8 @@ use std::collections::BTreeMap;
 const OVERLAP_MS: u64 = 2_000;
 /// A node gets a new address only after its former process was silent for this long.
 const SILENT_MS: u64 = 3_000;
-/// Like `SILENT_MS`, but for a process that is known to be a copy. Most machines restart in less time.
+/// Like `SILENT_MS`, but for a process that is known to be a copy. The wait is longer so that the copy does not take over while the
+/// original machine merely restarts.
 const COPY_WAITS_MS: u64 = 60_000;
 /// The status reports that a node runs twice until one of the two processes has been silent for this long.
 const NAMED_MS: u64 = 10_000;
@@ -22,7 +24,7 @@ const PROCESSES_MAX: usize = 3;
 pub(super) struct Processes {
     /// The last processes of each node, in the order in which they were first heard.
     heard: BTreeMap<NodeId, Vec<Process>>,
-    /// When this node's own reports were refused first and last.
+    /// The times of the first and the last refusal of this node's own reports.
     refused: Option<(u64, u64)>,
 }
 
@@ -70,7 +72,8 @@ impl Replica {
         }
     }
 
-    /// Records the process that has sent the report. Returns whether another process has this node's place, or may still have it.
+    /// Records the process that has sent the report. Returns true if the report must be refused, because another process runs as the same
+    /// node, or may still be running.
     pub(super) fn is_doubled(&mut self, report: &Report) -> bool {
         if report.node == self.config.node {
             self.hear_process(report.node, self.config.boot, Some(&self.config.address.clone()));
@@ -101,7 +104,7 @@ impl Replica {
         has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
     }
 
-    /// Node `by` has refused this node's report.
+    /// Called when node `by` has refused this node's report, because another process runs as this node.
     pub(super) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
         self.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });

@@ -1,8 +1,9 @@
-//! Links of hidden nodes: those that the leader cannot call, for example because they are behind a router.
+//! Makes links (connections between services) work for hidden nodes. A node is hidden if the leader cannot connect to it, for example
+//! because it is behind a NAT router.
 //!
 //! A hidden node opens connections to the nodes that may call its tasks, and those nodes send their calls through these connections. Two
-//! hidden nodes cannot connect to each other. So both connect to the leader, which every node can reach, and the leader's process for links
-//! joins the two connections.
+//! hidden nodes cannot connect to each other. So both connect to the leader, which every node can reach, and the leader's link process
+//! relays between the two connections.
 
 use super::Replica;
 use crate::{
@@ -16,7 +17,7 @@ use crate::{
 use std::collections::BTreeSet;
 
 impl Replica {
-    /// This leader has tried to call a node.
+    /// Handles the result of this leader's attempt to connect to a node.
     pub(super) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>) {
         let was_hidden = self.is_hidden(node);
         let Some(leading) = &mut self.leading else { return };
@@ -30,12 +31,13 @@ impl Replica {
         }
     }
 
-    /// Whether this node leads and cannot call the other one.
+    /// Whether this node is the leader and cannot connect to `node`.
     pub(super) fn is_hidden(&self, node: NodeId) -> bool {
         self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
     }
 
-    /// Adds to a node's table what it must do for hidden nodes. Only the leader knows which nodes these are.
+    /// Adds entries for hidden nodes to a node's link table: the connections that the node must open, and the relaying. Only the leader
+    /// knows which nodes are hidden.
     pub(super) fn add_hidden_nodes(&self, node: NodeId, links: &mut LinkTable) {
         let Some(leading) = &self.leading else { return };
         let hidden: BTreeSet<NodeId> = self.state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();

@@ -10,7 +10,7 @@ use crate::model::{
 };
 
 impl Replica {
-    /// Sends the driver the list of images that this node must keep, if the list changed. The list of a worker is empty.
+    /// Sends the image driver the list of images that this node must keep, if the list changed. The list of a worker is empty.
     pub(super) fn refresh_images(&mut self) {
         let images = if self.consensus.is_some() { self.state.images_of_managers() } else { Vec::new() };
         if images != self.images {

@@ -43,7 +43,8 @@ impl Replica {
         self.propose_for(ticket, None, None, Command::Join { credential, node: Box::new(node) }, None);
     }
 
-    /// The credential of this token: a launch or a stored token. `None` if the token does not belong to this cluster.
+    /// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
+    /// does not belong to this cluster.
     fn credential(&self, keyring: &Keyring, token: &ShownToken) -> Option<Credential> {
         if let Some(operation) = token::check_launch(keyring, self.state.cluster, token) {
             return Some(Credential::Launch(operation));
@@ -51,8 +52,8 @@ impl Replica {
         self.state.token_by_key(&token.key).map(|record| Credential::Token(record.id.clone()))
     }
 
-    /// Checks the token against this manager's own copy of the state. If the copy does not contain the token yet, the caller must wait,
-    /// like all callers without a valid token.
+    /// Checks the token against this manager's own copy of the state. If that copy does not contain the token yet, the caller is treated
+    /// like any caller without a valid token, and must wait.
     pub(super) fn handle_invited(&mut self, ticket: Ticket, token: &ShownToken, node: NodeId) {
         let credential = self.config.keyring.as_ref().and_then(|keyring| self.credential(keyring, token));
         let stamp_ms = self.clock.reading(self.now.mono);

@@ -1,4 +1,4 @@
-//! What only a leader does: it observes, plans, proposes the planned commands and makes the planned calls.
+//! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
 //!
 //! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader
 //! makes no plan before that.
@@ -21,7 +21,7 @@ use crate::{
 use std::collections::BTreeMap;
 
 const PLAN_EVERY_MS: u64 = 500;
-/// A plan may be late by this much. Usually the node wakes up within this time to send heartbeats, so it need not wake up only for the
+/// A plan may be delayed by this much. Usually the node wakes up within this time to send heartbeats, so it need not wake up only for the
 /// plan.
 const PLAN_WAITS_MS: u64 = 200;
 /// A node that sent a message within this time is alive, even if the provider's list omits its instance.
@@ -39,7 +39,7 @@ pub(super) struct Leading {
     proposed_to: u64,
     plan_soon: bool,
     planned_at: u64,
-    /// Log index of the newest `ClockSetBack` entry: no command gets a time stamp until that entry is applied.
+    /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) allowances: Allowances,
@@ -76,7 +76,7 @@ impl Leading {
         self.observed.reach().obstacle(node).is_some()
     }
 
-    /// The node of this seat has reported that it no longer has the seat.
+    /// Records that the node of this seat has reported that it no longer has the seat.
     pub(super) fn has_given_up(&mut self, seat: MemberId) {
         self.observed.member_removed(seat);
         self.plan_soon = true;
@@ -125,7 +125,7 @@ impl Replica {
         });
     }
 
-    /// Plans if a plan is due. True if something was proposed.
+    /// Runs the plan if it is due. Returns true if something was proposed.
     pub(super) fn lead(&mut self) -> bool {
         if self.leading.is_some() && self.gives_up_leadership() {
             return false;
@@ -188,7 +188,8 @@ impl Replica {
         proposed
     }
 
-    /// Whether a `ClockSetBack` entry is not applied yet. A command stamped now would move the cluster's time ahead again.
+    /// Whether a `ClockSetBack` entry is not applied yet. A command that was proposed now would get a timestamp from before the correction,
+    /// and would move the cluster's time ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied)
     }
@@ -332,7 +333,8 @@ impl Replica {
             }
             (CallKey::Terminate(operation), Provided::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
             (CallKey::Start(operation), Provided::Done) => {
-                // Treat the start as failed until the node sends a message: then `heard` clears the back-off.
+                // Back off as after a failure, because the machine may not come up. `heard` clears the back-off when the node sends a
+                // message.
                 observed.back_off(key, now);
                 let found = observed.find(operation);
                 found.state = Some(InstanceState::Pending);
@@ -371,7 +373,7 @@ impl Replica {
         }
     }
 
-    /// A node answered `AddMember`, `RemoveMember` or `DeleteVolume`, or could not be reached.
+    /// Handles a node's answer to `AddMember`, `RemoveMember` or `DeleteVolume`. `ok` is false if the call failed.
     pub(super) fn handle_node_answer(&mut self, key: CallKey, ok: bool) {
         let now = self.now.mono;
         let Some(leading) = &mut self.leading else { return };
@@ -426,7 +428,7 @@ impl Replica {
         self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied >= at)
     }
 
-    /// An administrator wants to remove this leader's node, so another voter must be able to lead.
+    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter, so that it can take over.
     pub(super) fn ask_to_step_down(&mut self) {
         if let Some(leading) = &mut self.leading {
             leading.observed.ask_to_step_down(self.now.mono);

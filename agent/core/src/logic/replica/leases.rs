@@ -1,8 +1,12 @@
-//! Grants leases (`model::lease`), and gets this node's own.
+//! Grants leases to other nodes, and renews this node's own lease. A lease is a time-limited permission to run tasks whose volumes may be
+//! restored elsewhere if the node is lost (see `model::lease`).
 //!
 //! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that the leader still leads. So
-//! every later leader begins after the request, and waits for the whole lease before it restores a volume. A lost node gets no lease: the
-//! restore may have begun. The entry that makes the node ready again also cancels this restore.
+//! the term of any later leader begins after the request. That leader waits for the full length of a lease before it restores a volume, so
+//! the lease has expired by then.
+//!
+//! A node that is marked as lost gets no lease, because the restore of its volumes may have begun. The log entry that marks the node as
+//! ready again also cancels that restore.
 
 use super::{Replica, reads::Purpose};
 use crate::model::{
@@ -11,8 +15,8 @@ use crate::model::{
     node::NodeState,
 };
 
-/// An answer that takes longer than this, measured by the wall clock, gives no lease. The machine may have slept, and its monotonic clock
-/// does not count that.
+/// An answer that takes longer than this, measured by the wall clock, gives no lease. The machine may have been suspended meanwhile, and
+/// its monotonic clock does not advance during a suspension.
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 impl Replica {
@@ -38,7 +42,8 @@ impl Replica {
         self.reply(ticket, answer);
     }
 
-    /// A leader sends no reports, so it asks the majority itself.
+    /// Other nodes get their lease in the answer to a report. The leader does not report to itself, so it asks the majority for a
+    /// confirmation directly.
     pub(super) fn ask_for_own_lease(&mut self) {
         let is_due = || self.tasks.supervisor.lease_due().is_some_and(|at| at <= self.now.mono);
         if self.leads_settled() && is_due() && self.may_get_lease(self.config.node) && !self.reads.confirms_lease_of(None) {

@@ -19,11 +19,11 @@ pub(super) struct Moved(BTreeMap<NodeId, NewAddress>);
 
 #[derive(Debug)]
 struct NewAddress {
-    /// The address that the state had when this node learned `now`. If the state has got another address since, that address is newer than
-    /// `now`.
+    /// The address that the state had when this node learned the address in the field `now`. If the state's address no longer equals
+    /// `before`, the state's address is the newest.
     before: String,
     now: String,
-    /// True if the node itself reported this address. An address that another node names does not replace it then.
+    /// True if the node itself reported this address. Such an address is never replaced by second-hand information from another node.
     is_reported: bool,
 }
 
@@ -34,13 +34,13 @@ impl Replica {
         moved.map_or(&node.address, |moved| &moved.now).clone()
     }
 
-    /// A member has reported to this node, although this node does not lead.
+    /// Called when a member has sent a report to this node, although this node is not the leader.
     pub(super) fn hear_address(&mut self, node: NodeId, address: &str) {
         self.learn_address(node, address, true);
     }
 
-    /// A node has reported the address that the state contains. So any other address for this node is old, and may have come from a member
-    /// whose log was behind.
+    /// Called when a node has reported the same address that the state contains. Any other remembered address of that node is then
+    /// outdated. It may have come from a member whose log was behind.
     pub(super) fn confirm_address(&mut self, node: NodeId) {
         self.moved.0.remove(&node);
     }
@@ -57,7 +57,7 @@ impl Replica {
         }
     }
 
-    /// Another member, which knows no leader either, has named these addresses.
+    /// Handles a list of addresses from another member that also knows no leader.
     pub(super) fn handle_members_named(&mut self, members: Vec<ManagerAddress>) {
         for member in members {
             if let Some(node) = member.node {
@@ -66,7 +66,7 @@ impl Replica {
         }
     }
 
-    /// Learns addresses only while this member knows no leader: a leader keeps the state up to date.
+    /// Learns addresses only while this member knows no leader, because a leader keeps the addresses in the state up to date.
     fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool) {
         let Some(record) = self.state.nodes.get(&node).filter(|record| record.member.is_some() && node != self.config.node) else { return };
         if self.consensus.is_none() || self.leader_address().is_some() || !is_address(address) {

@@ -1,4 +1,5 @@
-//! Posts new problems and their ends to the address in the cluster's option `notify`. `logic/notices.rs` decides what is new.
+//! Reports when a problem begins or ends, by posting a notice to the URL in the cluster's option `notify`. `logic/notices.rs` decides what
+//! is new.
 
 use super::Replica;
 use crate::{
@@ -35,7 +36,7 @@ impl Replica {
         self.record_notice();
     }
 
-    /// Writes to the log what was posted, if the state does not contain it yet.
+    /// Proposes a log entry that records the posted problems, if the state does not contain them yet.
     fn record_notice(&mut self) {
         if let Some(posted) = self.leading.as_ref().and_then(|leading| leading.notices.unrecorded().cloned()) {
             self.propose_soon(Command::Noticed(posted));
@@ -52,7 +53,7 @@ impl Replica {
         self.record_notice();
     }
 
-    /// Why the last notice could not be posted. This is a problem for people, but there is no notice about it.
+    /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
     pub(super) fn notices_fail(&self) -> Option<String> {
         let (why, url) = (self.leading.as_ref()?.notices.failure()?, self.state.settings.notify.as_ref()?);
         Some(format!("cannot post problems to {}: {why}; `notify` in cluster.js has the URL", notice::shown(url)))

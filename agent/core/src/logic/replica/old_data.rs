@@ -1,4 +1,5 @@
-//! What a leader does about nodes with old data: it gives them their seats again, and reports its findings in the status.
+//! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
+//! its findings in the status.
 
 use super::Replica;
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How long the status keeps reporting such an incident.
+/// How long the status keeps reporting that a node had old data.
 const NAMED_MS: u64 = 3_600_000;
 /// A deposed leader steps down within this time.
 const STEPS_DOWN_WITHIN_MS: u64 = 4_000;
@@ -21,16 +22,17 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct OldData {
-    /// The last member that lacked acknowledged entries: the log index that it must reach, and when it said so.
+    /// The last member that had lost entries which it had acknowledged, the log index that it must reach again, and when the leader found
+    /// out.
     forgetful: Option<(MemberId, u64, u64)>,
-    /// A node that has seen more of the log than this leader has: its log index, and when it said so.
+    /// A node that reported a log index beyond the end of this leader's log, that index, and the time of the report.
     ahead: Option<(NodeId, u64, u64)>,
-    /// Other nodes that lead, and when they said so first and last.
+    /// Other nodes that claim to be the leader, each with the times of its first and its last claim.
     leaders: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl Replica {
-    /// Call this after Raft messages.
+    /// Checks whether a member has lost entries that it had acknowledged. Call this after processing Raft messages.
     pub(super) fn check_forgetful(&mut self) {
         let Some(member) = self.consensus.as_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
         if let Some(leading) = &mut self.leading {

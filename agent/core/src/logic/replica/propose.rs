@@ -43,8 +43,8 @@ impl Replica {
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.clock.reading(self.now.mono),
-            // A new leader needs this entry before it can do anything else, so propose it at once. Its stamp of 0 does not affect the
-            // cluster's time.
+            // The cluster's time is being set back, so other commands must wait. But a new leader needs this entry before it can do
+            // anything else, so propose it at once. A timestamp of 0 does not affect the cluster's time.
             true if matches!(command, Command::Leading(_)) => 0,
             true => return Err(Refusal::Raft(NotProposed::Full)),
         };
@@ -54,7 +54,8 @@ impl Replica {
             return Err(Refusal::TooLarge(bytes.len()));
         }
         let proposed = consensus.propose(bytes).map_err(Refusal::Raft)?;
-        // Make no plan until the command that raises the limit is applied. Otherwise a node could get a seat according to the old limit.
+        // Make no plan until the command that raises the ceiling is applied. Otherwise the plan could give a seat to a node whose program
+        // is too old for the new ceiling.
         if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
             leading.holds_plan_until(proposed.1);
         }
@@ -71,13 +72,15 @@ impl Replica {
         if taken > STATE_BYTES_MAX { Err(Refusal::NoRoom(taken)) } else { Ok(()) }
     }
 
-    /// Whether the answer to a request of this client can be remembered, even if all pending requests come from new clients.
+    /// Whether the state has room to remember an answer to this client, so that it can detect a repeated request. Assumes the worst case,
+    /// in which all pending requests come from new clients.
     pub(super) fn can_remember_client(&self, client: u64) -> bool {
         let clients = &self.state.clients;
         !self.state.allows(6) || clients.knows(client) || clients.len() + self.writes.len() < self.config.clients_max
     }
 
-    /// On the leader: if there is little room for new clients, forgets clients whose requests are too old to be repeated.
+    /// Runs on the leader. If the state has little room for new clients, returns a command that forgets the clients whose requests are too
+    /// old to be repeated.
     pub(super) fn forget_clients(&self) -> Option<Command> {
         let clients = &self.state.clients;
         if !self.state.allows(6) || clients.len() < self.config.clients_max / 2 {

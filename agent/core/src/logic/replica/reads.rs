@@ -7,7 +7,8 @@ use crate::model::{
     query::{Answer, Query},
 };
 
-/// raft-rs sometimes drops a read-index request without an error. So the request is repeated with a new context after this time.
+/// raft-rs sometimes drops a read-index request without an error. So the request is repeated with a new context (the id of the request)
+/// after this time.
 const ASK_AGAIN_MS: u64 = 500;
 
 struct Read {
@@ -15,7 +16,7 @@ struct Read {
     deadline: u64,
 }
 
-/// What waits for the confirmation. See `leases.rs` for `Lease` and `OwnLease`.
+/// The reason why a confirmation is needed. See `leases.rs` for `Lease` and `OwnLease`.
 pub(super) enum Purpose {
     Query(Ticket, Query),
     Lease { ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64 },
@@ -56,8 +57,8 @@ impl Reads {
         self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
     }
 
-    /// Whether a lease for node `of` waits for its confirmation; `None` means the leader's own lease. Each node has at most one waiting
-    /// lease. Leases do not use the limit for pending reads, so that many reads cannot block them.
+    /// Whether a lease request of node `of` is waiting for its confirmation. `None` means the leader's own lease. Each node has at most one
+    /// waiting request. The limit for pending reads does not apply to lease requests, so that a flood of reads cannot block them.
     pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
         self.all().any(|read| match read.purpose {
             Purpose::Query(..) => false,
@@ -66,7 +67,7 @@ impl Reads {
         })
     }
 
-    /// Handles the contexts that the quorum confirmed, each with its log index. Only the newest context counts.
+    /// Handles the contexts that the quorum confirmed, each with its log index. Confirmations of any context except the newest are ignored.
     pub(super) fn confirmed(&mut self, states: Vec<(u64, u64)>) {
         for (context, index) in states {
             if self.asked.take_if(|(asked, _)| *asked == context).is_some() {
@@ -114,7 +115,7 @@ impl Replica {
         self.reads.add(Purpose::Query(ticket, query), self.now.mono);
     }
 
-    /// Requests a confirmation if reads wait and none is under way. True if raft has new output.
+    /// Requests a confirmation if reads are waiting and no confirmation is under way. Returns true if raft has new output.
     pub(super) fn ask_reads(&mut self) -> bool {
         self.ask_for_own_lease();
         let reads = &mut self.reads;

@@ -1,9 +1,10 @@
-//! Lets one manager continue alone after the majority was lost for good. Only in this case can acknowledged writes be lost.
+//! Lets one manager continue alone after most managers were lost permanently. Only in this case can acknowledged writes be lost.
 //!
-//! Silence does not prove a loss, so a node never does this by itself. A person (or the provider) names the managers that are gone, and
-//! asks one node to continue. That node applies everything in its log, acknowledged or not. It takes a *new* seat in a group of one, so
-//! that messages to its old seat no longer count. It removes the lost nodes for good. It raises the epoch, so that operations from before
-//! and after the recovery never share an id. Log indexes jump ahead, so that no node remembers a newer index from the old log.
+//! A silent manager may still be alive, so a node never starts a recovery by itself. An administrator (or the provider) names the managers
+//! that are gone, and asks one node to continue. That node applies everything in its log, acknowledged or not. It takes a *new* seat in a
+//! group of one, so that messages to its old seat are ignored. It removes the lost nodes permanently. It raises the epoch (the number of
+//! recoveries), so that operations from before and after the recovery never share an id. Log indexes jump ahead, so that every new index is
+//! higher than any index that a node remembers from the old log.
 
 use super::{Replica, contact::Contact, reads::Reads, seat::SeatChange};
 use crate::{
@@ -20,7 +21,7 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// How far log indexes jump: farther than the lost majority can have continued without this node's knowledge.
+/// How far log indexes jump. This is more entries than the lost managers can have written without this node's knowledge.
 const INDEX_JUMP: u64 = 1 << 20;
 /// How far terms jump, because the lost managers may have elected leaders that this node does not know.
 const TERM_JUMP: u64 = 1 << 10;
@@ -74,9 +75,10 @@ impl Replica {
         if !is_majority(&group, |member| !is_lost(member)) {
             return Ok(());
         }
-        // Some of the remaining managers may have given up their seats without this node's knowledge. Then they cannot elect a leader.
-        // So a recovery is allowed even though a majority seems to be left, but only if the remaining managers have no majority without
-        // this node.
+        // A majority seems to be left. But some of these managers may have given up their seats without this node's knowledge, and then no
+        // election can succeed. So a recovery is still allowed if three conditions hold. The client has named all silent managers. No
+        // leader was elected for `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so they cannot
+        // form a second cluster.
         let all_named = view.missing.iter().all(|n| lost.contains(&n.id));
         let needed = !is_majority(&group, |member| !is_lost(member) && Some(*member) != self.consensus.as_ref().map(|c| c.member()));
         if all_named && needed && self.leaderless_for_ms() >= ELECTS_WITHIN_MS {

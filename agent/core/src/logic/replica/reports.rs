@@ -1,8 +1,8 @@
-//! Reports from other nodes, and how much of them becomes log entries.
+//! Handles the status reports of other nodes, and limits how many log entries these reports cause.
 //!
-//! A faulty or malicious node may send reports at any rate, with different content each time. The leader renews the node's record only for
-//! changes that matter, and limits the entries to what an honest node with many busy tasks needs. A change that the leader leaves out is
-//! not lost, because the node's next report contains it again.
+//! A faulty or malicious node may send reports at any rate, with different content each time. The leader updates the node's record only for
+//! changes that matter. It also limits the rate of log entries for each node. The limit is high enough for an honest node with many busy
+//! tasks. A change that the leader leaves out is not lost, because the node's next report contains it again.
 
 use super::Replica;
 use crate::model::{
@@ -18,12 +18,12 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// Minimum time between two renewals of a node's record.
+/// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
 /// A difference in memory below this fraction (1/16) is not a change.
 const MEMORY_PART: u64 = 16;
-/// One node's reports may add this many entries at once, and one more after each `ENTRY_EVERY_MS`. An honest node does not need more for
-/// the news about its tasks.
+/// One node's reports may add this many entries at once, and one more after each `ENTRY_EVERY_MS`. An honest node does not need more to
+/// report changes of its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
@@ -81,7 +81,7 @@ pub(super) struct Description {
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
         if self.is_doubled(&report) {
-            // A node that waits for its new address is not lost.
+            // The node may only have moved, and be waiting for the leader to accept its new address. So it must not be marked as lost.
             self.heard(report.node);
             return self.refuse(ticket, DOUBLED, format!("another process has the place of node {}", report.node));
         }
@@ -93,7 +93,8 @@ impl Replica {
         }
         if self.leading.is_none() {
             self.hear_address(report.node, &report.address);
-            // Do not redirect a node to itself: the former leader may have restarted before this node noticed that it was gone.
+            // Do not redirect a node to itself. The sender may be the former leader, which has restarted so quickly that this node still
+            // considers it the leader.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
                 None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses(), log: self.log_facts() },
                 _ => self.redirect(),
@@ -197,7 +198,7 @@ impl Replica {
         }
     }
 
-    /// The nodes whose labels are not allowed.
+    /// Returns a problem for each node whose labels are not allowed.
     pub(super) fn label_problems(&self) -> Vec<Problem> {
         let Some(leading) = &self.leading else { return Vec::new() };
         let own = self.own_description().refused_labels.map(|why| (self.config.node, why));
@@ -209,7 +210,7 @@ impl Replica {
         refused.filter_map(problem).collect()
     }
 
-    /// Queues the news in a report that the state does not contain yet. The next plan turns it into a log entry.
+    /// Queues commands for the parts of a report that the state does not contain yet. The next plan proposes these commands.
     fn record_news(&mut self, report: Report, outdated: bool) {
         let tasks = self.state.news_of(report.node, &report.tasks);
         if !tasks.is_empty() {

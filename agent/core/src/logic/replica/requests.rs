@@ -78,7 +78,8 @@ impl Replica {
         }
     }
 
-    /// Whether the client may do this write. Returns the term that fences the write if a script sent it.
+    /// Whether the client may do this write. If a script sent the write, returns the script's term as a fence: the write takes effect only
+    /// in that term.
     fn may_write(&self, principal: &Principal, op: &Op) -> Result<Option<u64>, (&'static str, String)> {
         let denied = |why: &str| Err(("denied", why.to_owned()));
         let Principal::Script { term, project } = principal else {
@@ -129,7 +130,8 @@ impl Replica {
                     true => (Vec::new(), Some(new_token.key)),
                     false => (new_token.hash, None),
                 };
-                // Older builds cannot restrict labels: until the upgrade is finished, a token without labels stays unrestricted.
+                // Older builds cannot restrict a token's labels. So until the upgrade is finished, an empty list of labels means no
+                // restriction.
                 let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(6));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
@@ -319,8 +321,8 @@ impl Replica {
         }
     }
 
-    /// Asks the client to repeat its request. A new leader has not yet applied all decisions of earlier leaders, so it could refuse the
-    /// request wrongly.
+    /// Asks the client to repeat its request. Used while a new leader has not applied all decisions of earlier leaders, because such a
+    /// leader could refuse the request wrongly.
     pub(super) fn ask_again(&mut self, ticket: Ticket) {
         self.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }

@@ -1,9 +1,10 @@
-//! A member that starts does not trust its disk: the disk may be an old copy, or the cluster may have continued without this member.
+//! Protects the cluster from a member that restarts with outdated data. The member's disk may be an old copy, or the cluster may have
+//! continued without this member.
 //!
 //! So the member first sends a report to the nodes that it knows, and takes no part in elections until they have answered. The answers say
-//! where their logs end. From then on it supports only candidates that have these entries. It waits only for a limited time, because a
-//! majority must be able to start without the others. Because the member may stop waiting too early, a leader keeps asking the nodes that
-//! it has lost. `docs/decisions/0012` explains the limits.
+//! where their logs end. From then on it supports only candidates that have the entries that the answers mention. It waits only for a
+//! limited time, because a majority must be able to start without the others. The member may stop waiting too early and be elected. To
+//! detect this later, a leader keeps sending reports to the nodes that are marked as lost. `docs/decisions/0012` explains the limits.
 
 use super::Replica;
 use crate::{
@@ -19,9 +20,10 @@ use std::collections::BTreeSet;
 
 /// How long a member waits for other members that do not answer.
 const WAITS_MS: u64 = 3_000;
-/// How long it waits if its report has not tried all addresses yet, or if it cannot reach the leader that the others name.
+/// How long the member waits if its report has not tried all addresses yet, or if it cannot reach the leader that the others name.
 const WAITS_MS_MAX: u64 = 10_000;
-/// How long a voter with a longer log is preferred. Its last entries may not be committed, and the voter may fail.
+/// How long a voter with a longer log is preferred. The preference is temporary, because that voter's last entries may not be committed,
+/// and the voter may fail.
 const PREFERRED_MS: u64 = 8_000;
 
 #[derive(Debug, Default)]
@@ -37,7 +39,7 @@ pub(super) struct Returning {
 
 #[derive(Debug)]
 struct Asking {
-    /// When the waiting times begin. It may be in the future.
+    /// The time from which `WAITS_MS` and `WAITS_MS_MAX` are measured. This time may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
     /// When the last report began. Set only if that report tried all addresses and found no leader.
@@ -45,7 +47,7 @@ struct Asking {
 }
 
 impl Returning {
-    /// Begins to ask the other nodes where their logs end. Before the time `since`, only a leader's answer ends the asking.
+    /// Begins to ask the other nodes where their logs end. Until the time `since`, the member stops asking only if a leader answers.
     pub(super) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
         self.asking = Some(Asking { since, answered: BTreeSet::new(), tried_at: None });
@@ -86,7 +88,8 @@ impl Replica {
                     returning.preferred = (returning.preferred.0.max(log.last), self.now.mono + PREFERRED_MS);
                 }
             }
-            // A leader from before a recovery knows nothing about this member's promises. An older build sends no term and no epoch.
+            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (a lower epoch), which does not
+            // know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is accepted.
             if log.leads && (log.epoch >= self.state.epoch || log.term == 0) {
                 returning.asking = None;
             }
@@ -119,18 +122,19 @@ impl Replica {
 
     fn has_asked_enough(&self, asking: &Asking) -> bool {
         let Some(waited_ms) = self.now.mono.checked_sub(asking.since) else { return false };
-        // The state names all known nodes only after the stored log is applied.
+        // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
         if self.consensus.as_ref().is_none_or(|consensus| self.applied < consensus.commit_index()) {
             return false;
         }
         let mut members = self.state.nodes.values().filter(|node| node.member.is_some() && node.id != self.config.node);
-        // An earlier report may have tried a member just before that member started.
+        // If a member has not answered, require a report that began after the waiting time. An earlier report may have been sent just
+        // before that member started.
         let is_complete =
             asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
         is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
     }
 
-    /// The nodes that may be managers without this node's knowledge. If this node leads, only lost nodes count.
+    /// The nodes that may be managers without this node's knowledge. If this node leads, returns only lost nodes.
     pub(super) fn possible_managers(&self) -> impl Iterator<Item = ManagerAddress> {
         let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
         let is_unknown = |node: &&NodeRecord| if self.leading.is_some() { node.state == NodeState::Lost } else { node.member.is_none() };
@@ -143,10 +147,10 @@ impl Replica {
         self.consensus.as_ref().is_some_and(|consensus| consensus.last_position() < self.returning.committed)
     }
 
-    /// Why this member does not lead, as text for people, if its data is the reason.
+    /// Returns a message for the user if this member cannot lead because its log is behind.
     pub(super) fn why_behind(&self) -> Option<String> {
         let (name, needed) = (&self.config.name, self.returning.committed.index);
-        // A member that hears a leader gets the entries in a moment.
+        // Report this only after some time without a leader, because a leader would send the missing entries at once.
         (self.is_behind() && self.leaderless_for_ms() >= WAITS_MS).then(|| {
             format!(
                 "{name} lacks the committed log entry {needed}, so it cannot lead. If the data folders of managers are old copies, stop \

@@ -1,9 +1,9 @@
-//! Replacing the CA: every manager has the new keys on disk before the log mentions the new CA.
+//! Replaces the cluster's certificate authority (CA). Every manager must have the new keys on disk before the log mentions the new CA.
 //!
-//! The log never contains private keys. So the leader sends them to each member of the group, in the same way as it sends keyrings to new
-//! members. It proposes the new CA once all members have the keys, so that any later leader can sign certificates. Nodes that become
-//! members meanwhile get the leader's keyring, which contains the new keys. Until this proposal, the cluster uses only the old CA, so the
-//! client may repeat its request.
+//! The log never contains private keys. So the leader sends them to each member of the group, in the same way as it sends the keyring (the
+//! cluster's private keys) to a new member. It proposes the new CA once all members have the keys, so that any later leader can sign
+//! certificates. Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until the new CA is proposed,
+//! the cluster uses only the old CA, so the client may repeat its request.
 
 use super::Replica;
 use crate::{
@@ -115,7 +115,8 @@ impl Replica {
     }
 
     /// Handles a keyring that the leader sends to a node that is a member already: stores only the new CA's keys from it. Returns false if
-    /// this node refuses them, because it still needs the keys of the last rotation, or because they come from an earlier leader.
+    /// this node refuses the new keys. It refuses them if it still needs the keys of the last rotation, or if they come from an earlier
+    /// leader.
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
         let Some(keyring) = &self.config.keyring else { return false };
         let Some(next) = received.next else { return true };

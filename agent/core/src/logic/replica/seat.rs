@@ -106,8 +106,8 @@ impl Replica {
         self.give_up_seat(Some(ticket));
     }
 
-    /// The leader has answered this node's report, and says that this seat has left the group. A node to which the leader cannot connect
-    /// learns it only in this way.
+    /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the group. This is the only way to inform a
+    /// node to which the leader cannot connect.
     pub(super) fn leave_seat(&mut self, seat: Option<MemberId>) {
         if self.seat_change.is_none() && seat.is_some() && self.consensus.as_ref().map(Consensus::member) == seat {
             self.give_up_seat(None);
@@ -212,9 +212,9 @@ impl Replica {
     }
 
     /// Whether `from` may send messages as `member`. A node may do this only for its own seat; its certificate identifies the node. If the
-    /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only from a
-    /// node that this node knows to be a manager from some other source. It is refused if this node leads, because a leader's state is
-    /// never behind. It is also refused if the seat is an old one, because such a seat was given up for good.
+    /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only if the
+    /// sender is known to be a manager from some other source. It is refused if this node leads, because a leader's state is never behind.
+    /// It is also refused if the seat is an old one, because such a seat was given up for good.
     fn may_send_as(&self, from: NodeId, member: MemberId) -> bool {
         match self.state.node_of_member(member) {
             Some(owner) => owner.id == from,

@@ -32,7 +32,7 @@ impl Replica {
         Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })
     }
 
-    /// The orders for a node, from this manager's copy of the state.
+    /// Builds the orders for a node (its tasks and everything that they need) from this manager's copy of the state.
     pub(super) fn orders_for(&self, node: NodeId) -> Orders {
         let tasks = self.state.orders_of(node);
         let next_images = self.state.next_images_of(node);

@@ -30,8 +30,8 @@ impl Replica {
         consensus.most_caught_up(&others)
     }
 
-    /// A leader whose program is not confirmed transfers leadership to another voter. Returns false if this node's program is confirmed or
-    /// no other node can lead.
+    /// After an upgrade, a leader whose new program is not confirmed yet transfers leadership to another voter. Returns false if this
+    /// node's program is confirmed or no other node can lead.
     pub(super) fn gives_up_leadership(&mut self) -> bool {
         let Some(successor) = self.successor().filter(|_| self.config.on_trial.is_some()) else { return false };
         if let Some(consensus) = self.consensus.as_mut().filter(|c| !c.is_transferring()) {

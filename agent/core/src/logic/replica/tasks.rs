@@ -1,9 +1,9 @@
-//! This node's tasks: gets the orders for them, and reports their state to the cluster.
+//! Manages this node's tasks. Gets the node's orders (the list of tasks that it must run), and reports the tasks' state to the cluster.
 //!
 //! A Raft member reads its orders from its own copy of the state; any other node gets them in the answer to a report. When the daemon
-//! starts, its copy of the state may be old. So the daemon uses the copy only once the copy has reached a log index that a leader has named
-//! since the daemon started. After each input, the daemon compares the cluster's record of the tasks with the supervisor's data. It reports
-//! a difference until the record is correct.
+//! starts, its copy of the state may be old. So the daemon first asks a leader, whose answer contains a log index. The daemon uses its copy
+//! only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with the supervisor's
+//! data. It keeps reporting any difference until the record is correct.
 //!
 //! The last orders of a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows these
 //! stored orders after a while. Until then running tasks keep running, but tasks that end are not started again.
@@ -22,7 +22,7 @@ use crate::{
     },
 };
 
-/// Minimum time between two reports that are sent because of task news.
+/// Minimum time between two reports that are sent because the state of a task has changed.
 const NEWS_INTERVAL_MS: u64 = 100;
 /// A node that was removed, or that must end its tasks before it stops, waits at most this long for them.
 const LEAVE_WITHIN_MS: u64 = 15_000;
@@ -33,8 +33,8 @@ pub(super) struct Tasks {
     /// The newest orders from a leader since this start of the daemon; `None` before the first.
     answered: Option<Orders>,
     orders_are_old: bool,
-    /// The orders on disk. `assigned` is their digest, so that they are written only when they change. `remembered` are the orders
-    /// themselves; they are kept until a leader answers or the node stops waiting for one.
+    /// `assigned` is the digest of the orders on disk, so that they are written only when they change. `remembered` holds the orders that
+    /// were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
     assigned: Option<u64>,
     remembered: Option<Orders>,
     stored_orders_at: u64,
@@ -181,7 +181,8 @@ impl Replica {
             self.tasks.answered = Some(Orders { index: self.applied, ..Orders::default() });
         }
         let Some(answered) = &self.tasks.answered else {
-            // With old records, the supervisor may watch running tasks, but must not start or end any task.
+            // No leader has answered yet, so the orders may be outdated. The supervisor may watch running tasks, but must not start or end
+            // any task.
             return self.tasks.supervisor.set_trusted(false);
         };
         let orders =
@@ -199,8 +200,10 @@ impl Replica {
         self.set_ingress(*orders.ingress);
     }
 
-    /// The leader takes a public port out of the table as soon as it places a task of the service here. But an image may take minutes to
-    /// arrive. So a port that is already open keeps forwarding to the service's other tasks until the local task starts (`free_ports_for`).
+    /// Keeps public ports open while a task waits for its image. A node without a task of a service forwards the service's public port to
+    /// other nodes. The leader removes that port from the node's table as soon as it places a task on the node, but the task's image may
+    /// take minutes to arrive. So a port that is already open keeps forwarding to the service's other tasks until the local task starts
+    /// (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
         for port in self.tasks.links.iter().flat_map(|before| &before.published) {
             if self.tasks.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
@@ -232,7 +235,7 @@ impl Replica {
         }
     }
 
-    /// On the leader: the command that records news about the leader's own tasks, if the state does not contain this news yet.
+    /// Runs on the leader. Returns the command that records changes of the leader's own tasks, if the state does not contain them yet.
     pub(super) fn own_news(&self) -> Option<Command> {
         if !self.leads_settled() || !self.tasks.supervisor.has_work() {
             return None;
@@ -248,12 +251,12 @@ impl Replica {
         self.tasks.reported.clone()
     }
 
-    /// When to send a report because of task news, on a node that does not lead.
+    /// When to send a report because the state of a task has changed, on a node that does not lead.
     pub(super) fn news_due(&self) -> Option<u64> {
         if !self.tasks.supervisor.has_found_tasks() || self.consensus.as_ref().is_some_and(|c| c.is_leader()) {
             return None;
         }
-        // A node without tasks may still have links, and take visitors for public services.
+        // A node without tasks may still have links, and serve visitors of public services.
         let has_orders =
             || self.state.tasks.values().any(|t| t.node == self.config.node) || !self.state.links_of(self.config.node).is_empty();
         let needs_orders = self.knows_own_tasks() && self.tasks.answered.is_none() && has_orders();

@@ -2,8 +2,8 @@
 //!
 //! Every node sends the time of its wall clock with its Raft messages or reports. The cluster's time follows the leader's monotonic clock,
 //! so one wrong wall clock has no effect. If most voters' clocks show a later time, for example because all machines were off for a week,
-//! the cluster's time jumps to it at once. If they show an earlier time for a while, a log entry sets the cluster's time back. This is not
-//! done at once, because a machine whose clock has no battery shows an old time until it reaches a time server.
+//! the cluster's time jumps to it at once. If they show an earlier time for a while, a log entry sets the cluster's time back. Setting the
+//! time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
 use super::Replica;
 use crate::{
@@ -33,7 +33,7 @@ pub(super) struct OtherClocks {
 }
 
 impl OtherClocks {
-    /// Starts to measure again how long clocks have shown an earlier time. Called when a node begins to lead.
+    /// Restarts the measurement of how long the voters' clocks have been behind the cluster's time. Called when a node begins to lead.
     pub(super) fn restart_measurement(&mut self) {
         self.early_since = None;
     }
@@ -128,7 +128,7 @@ impl Replica {
     }
 }
 
-/// Picks the group of `most` clocks that are closest together. Returns their median if they show about the same time.
+/// Picks the `most` clocks that are closest together. Returns their median if they show about the same time.
 fn agreement(mut clocks: Vec<u64>, most: usize) -> Option<u64> {
     clocks.sort_unstable();
     let spread = |window: &&[u64]| window[most - 1] - window[0];

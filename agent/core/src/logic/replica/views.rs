@@ -76,8 +76,8 @@ impl Replica {
         self.state.projects().filter_map(view).collect()
     }
 
-    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks have no place. Both come from one run
-    /// of the plan for services, because this run is expensive, and a waiting client reads the status after each change.
+    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks cannot be placed. Both come from one
+    /// run of the plan for services, because this run is expensive, and a waiting client reads the status after each change.
     fn status(&self) -> StatusView {
         let mut status = self.facts();
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();

@@ -29,7 +29,8 @@ impl Admins {
 }
 
 impl State {
-    /// Creates the list in a cluster that issued certificates before it had a list. Those certificates stay valid until they expire.
+    /// Creates the list in a cluster that issued certificates before it had a list. Those unlisted certificates stay valid until they
+    /// expire.
     pub(super) fn list_admins(&mut self) {
         let unlisted_until_ms = self.stamp_ms + ADMIN_CERTIFICATE_TTL_MS;
         if self.allows(6) && self.admins.is_none() {
@@ -95,7 +96,8 @@ impl State {
             return Outcome::refused("invalid", format!("`{name}` is the last administrator"));
         }
         if admins.revoked.len() >= ADMINS_REVOKED_KEPT {
-            // Forget no revocation while unlisted certificates are accepted: the revoked certificate would be accepted again.
+            // While unlisted certificates are accepted, no revocation may be dropped, because the revoked certificate would be accepted
+            // again.
             if unlisted {
                 return Outcome::refused("limit", "too many were revoked; `disco ca rotate` ends all certificates at once".into());
             }

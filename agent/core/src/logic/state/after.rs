@@ -10,8 +10,8 @@ use crate::model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Why no task of the service's newest version may start yet. Once all copies of this version were up, the service waits no more: tasks
-    /// that are restarted, or that move to another node, start at once.
+    /// Why no task of the service's newest version may start yet. The service stops waiting for good once all copies of this version have
+    /// been up. From then on, tasks that are restarted, or that move to another node, start at once.
     pub fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {
             return None;
@@ -26,10 +26,11 @@ impl State {
         })
     }
 
-    /// Only tasks of the newest version count: after an update, the older tasks may lack what the waiting service needs.
+    /// Whether the service has reached the milestone. Only tasks of the newest version are considered, because after an update, the older
+    /// tasks may lack what the waiting service needs.
     fn has_reached(&self, name: &str, milestone: Milestone) -> bool {
         let Some(service) = self.services.get(name) else { return false };
-        // Nothing is known about an address outside the cluster.
+        // An external service is only an address outside the cluster. Its state is unknown, so do not wait for it.
         if service.spec().external.is_some() {
             return true;
         }
@@ -48,7 +49,7 @@ impl State {
     /// Checks the option `after` of a declaration's services. `services` are all services that the project will have, with full names.
     ///
     /// # Errors
-    /// A service waits for one that does not exist, for one that never ends, or for itself, perhaps through others.
+    /// A service waits for one that does not exist, for the end of one that never ends, or for itself (directly or through other services).
     pub fn check_after(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));
@@ -75,7 +76,8 @@ impl State {
     }
 }
 
-/// The services that wait for each other in a circle through `start`, in order. `None`: there is no such circle.
+/// Finds a cycle of `after` dependencies that contains `start`, and returns its services in order. Returns `None` if there is no such
+/// cycle.
 fn circle<'a>(all: &BTreeMap<&'a str, &'a ServiceSpec>, start: &'a str) -> Option<Vec<&'a str>> {
     let mut came_from: BTreeMap<&str, &str> = BTreeMap::new();
     let (mut open, mut seen) = (vec![start], BTreeSet::new());

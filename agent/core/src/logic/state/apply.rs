@@ -42,7 +42,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Answers are remembered, and their text may quote the refused input: limit its length.
+    /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may quote the refused input.
     pub(super) fn refused(code: &'static str, why: String) -> Outcome {
         Outcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX) }
     }
@@ -66,7 +66,7 @@ impl State {
             return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
-        // The fence: a command from an earlier leader's script has no effect.
+        // A script's command carries the term in which the script ran (the fence), so that the script of an earlier leader changes nothing.
         let outcome = match proposal.fence {
             Some(fence) if fence != term => Outcome::refused("stale", format!("the script ran in term {fence}, this is term {term}")),
             _ => self.carry_out(index, proposal.command),
@@ -250,13 +250,13 @@ impl State {
         }
         self.settings = new;
         if !self.sets_dns() {
-            // The cluster no longer manages the DNS records, so it forgets them and leaves them to people.
+            // The cluster no longer manages the DNS records, so it forgets them and leaves them to the administrators.
             self.dns_names = None;
         }
     }
 
     fn notice(&mut self, problems: Posted) -> Outcome {
-        // The address may have been removed while the notice was under way.
+        // The `notify` URL may have been removed while the notice was under way.
         if self.settings.notify.is_some() {
             self.noticed = Some(problems);
         }
@@ -290,8 +290,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Outcome::refused("not_found", format!("no node {id}"));
         };
-        // The leader decided only that the node is present. A person may have drained the node since, or ended the drain, so use the
-        // state's record.
+        // The command only says that the node is alive. An administrator may have begun or ended a drain since the proposal, so
+        // `node.drained` decides between `Ready` and `Draining`.
         let state = match state {
             NodeState::Ready | NodeState::Draining if node.drained => NodeState::Draining,
             NodeState::Ready | NodeState::Draining => NodeState::Ready,
@@ -338,7 +338,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Outcome::refused("not_found", format!("no node {id}"));
         };
-        // A node that joined with a worker's token cannot become a manager by itself, but a person may promote it.
+        // A node that joined with a worker's token cannot become a manager by itself, but an administrator may promote it.
         if role == Role::Manager {
             node.admitted = Role::Manager;
         }

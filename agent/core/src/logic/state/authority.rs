@@ -1,4 +1,5 @@
-//! Replacing the CA: the progress that the log records, and which nodes are not ready for the next stage.
+//! Records the stages in which the cluster replaces its certificate authority (CA), and finds the nodes that are not ready for the next
+//! stage.
 
 use super::{State, apply::Outcome};
 use crate::{
@@ -37,8 +38,8 @@ impl State {
             Stage::Showing => certificate_status.server_ca == mark,
         };
         let nodes = self.nodes.values().filter(|n| !self.is_leaving(n) && !ready(n.certificate_status)).map(|n| n.name.clone());
-        // From the second stage on, also wait for launched machines that have not joined: their token names the old CA. Until the provider
-        // answers a launch, the leader repeats it with the same token.
+        // From the second stage on, also wait for launched machines that have not joined, because their token names the old CA. This
+        // includes launches that the provider has not answered, because the leader repeats them with the same token.
         let comes = |i: &&InstanceRecord| i.id.is_none() || i.node.is_none() && i.desired == InstanceDesired::Running;
         let launched = self.instances.values().filter(|i| !i.ended()).filter(comes);
         let launched = launched.filter(|_| rotation.stage != Stage::Introduced);

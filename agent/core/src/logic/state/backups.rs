@@ -1,7 +1,8 @@
-//! What decides when a volume is copied: the options in cluster.js, the time zone of its node, and the links of its services.
+//! Determines when volumes are copied, and in which order. This depends on the options in cluster.js, the time zone of a volume's node, and
+//! the links between services.
 //!
-//! A database often refers to files that another service stores. If the database is copied first, the copy of the files contains every file
-//! that the database's copy refers to, except for files that were deleted in between.
+//! The order matters because a database often refers to files that another service stores. If the database is copied first, the copy of the
+//! files contains every file that the database's copy refers to, except for files that were deleted in between.
 
 use super::{State, apply::Outcome};
 use crate::model::{
@@ -21,7 +22,7 @@ use std::collections::BTreeSet;
 const DATABASES: [&str; 6] = ["postgres", "postgis", "pgvecto", "mysql", "mariadb", "mongo"];
 
 impl State {
-    /// The options of the volume's project.
+    /// The backup options of the volume's project.
     pub fn backups_of(&self, volume: &str) -> Option<&Backups> {
         self.script_of(&Project::of(volume))?.backups.as_deref()
     }
@@ -49,7 +50,8 @@ impl State {
         names.filter_map(|other| Some((other.to_owned(), self.volume(other)?.clone()))).collect()
     }
 
-    /// Sorts databases first, and each service before those that call it or wait for it.
+    /// Returns a sort key for the order of copying. Databases come first, and each service comes before the services that call it or wait
+    /// for it.
     pub fn rank_of(&self, service: &str) -> (bool, usize, usize) {
         let spec = |name: &str| self.services.get(name).map(|service| service.spec());
         let image = spec(service).and_then(|spec| spec.container.as_ref()).map_or("", |container| container.image.name.as_str());
@@ -94,7 +96,7 @@ fn linked(spec: &ServiceSpec) -> impl Iterator<Item = &str> {
     spec.links.iter().flat_map(|links| links.values()).map(String::as_str)
 }
 
-/// The names in `first`, and all names to which `next` leads from them in any number of steps.
+/// Returns the names in `first`, and all names that can be reached from them by applying `next` any number of times.
 pub(super) fn reachable<'a>(first: impl IntoIterator<Item = &'a str>, next: impl Fn(&'a str) -> Vec<&'a str>) -> BTreeSet<&'a str> {
     let (mut found, mut open) = (BTreeSet::new(), Vec::from_iter(first));
     while let Some(name) = open.pop() {

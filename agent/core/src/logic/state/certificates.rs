@@ -1,5 +1,6 @@
-//! Certificates and their orders. The state itself refuses a second order for a name, and an order that comes too early. So neither a
-//! faulty plan nor a former leader can exceed an authority's limits. Exceeding them would leave a name without a certificate for a week.
+//! Stores TLS certificates and the orders for them. The state itself refuses a second order for a name, and an order that comes too early.
+//! So neither a faulty plan nor a former leader can exceed the rate limits of a certificate authority. Exceeding them would leave a name
+//! without a certificate for a week.
 
 use super::{SetBack, State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -78,7 +79,7 @@ impl State {
         }
     }
 
-    /// The secret with the certificate for this host, if a person brings one.
+    /// The secret with the certificate for this host, if the user supplies the certificate.
     pub fn own_certificate(&self, host: &str) -> Option<SecretName> {
         self.services.values().find_map(|service| {
             let spec = service.spec();
@@ -94,7 +95,7 @@ impl State {
         Some(format!("secret {:016x}", codec::fingerprint(sealed)))
     }
 
-    /// Why a name has no certificate, or why it will have none soon. Text for people.
+    /// Returns a message for the user that says why a name has no certificate, or why its certificate will expire soon.
     pub fn certificate_problem(&self, host: &str, now_ms: u64) -> Option<String> {
         let record = self.certificate(host);
         let problem = record.and_then(|record| record.problem.as_ref());
@@ -149,8 +150,8 @@ impl State {
         if !record.may_issue(&authority, at_ms) {
             return stale("too many certificates were issued for this name lately");
         }
-        // Keep only the newest records of each authority, because older ones do not count. The number of authorities grows only if people
-        // change the option `certificates`.
+        // The rate limit needs only the newest records of each authority, so drop older records. The list stays short, because a further
+        // authority appears only if the user changes the option `certificates`.
         let of_authority = |one: &Finalized| one.authority == authority;
         if record.finalized.iter().filter(|one| of_authority(one)).count() >= CERTIFICATES_PER_NAME_MAX
             && let Some(oldest) = record.finalized.iter().position(of_authority)
@@ -210,14 +211,14 @@ impl State {
 }
 
 impl CertificateRecord {
-    /// The order, if it is at this authority. An order at a different authority does not count, because a person has changed the option
+    /// The order, if it is at this authority. An order at a different authority is ignored, because the user has changed the option
     /// `certificates` since that order began.
     pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
         self.order.as_ref().filter(|order| order.authority == authority)
     }
 
-    /// Whether the record matters at this time even if the name is not public: the certificate is still valid, or a limit on new orders
-    /// still applies. So a service that was removed and comes back needs no new certificate.
+    /// Whether to keep the record although its name is no longer public. It is kept while the certificate is valid, or while a limit on new
+    /// orders applies. So a service that was removed and comes back needs no new certificate.
     pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
             || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
@@ -231,7 +232,8 @@ impl CertificateRecord {
 
     /// Whether the authority may be asked for a certificate at this time.
     pub fn may_issue(&self, authority: &str, now_ms: u64) -> bool {
-        // Some authorities issue certificates for a few hours only, and expect more orders.
+        // Some authorities issue certificates for a few hours only, and allow more orders. So the rate limit never looks further back than
+        // the lifetime of the certificate.
         let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
         let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
         let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;

@@ -1,7 +1,7 @@
-//! The last answers to each client, so that a repeated request is not applied twice.
+//! Remembers the last answers to each client, so that a repeated request is not applied twice.
 //!
 //! The state forgets a client only if there is little room for new clients, and only if the client's requests are too old to be repeated.
-//! The leader measures their age with its own monotonic clock. If it can forget no client, new clients must wait.
+//! The leader measures their age with its own monotonic clock. If the list is full and no client can be forgotten, new clients must wait.
 
 use super::apply::Outcome;
 use crate::model::{
@@ -126,7 +126,8 @@ impl Clients {
         self.clients.retain(|_, client| client.used > up_to);
     }
 
-    /// `by_number`: the behaviour before kind 6, where a new client replaces the client that was silent for longest.
+    /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
+    /// replaces the client that has been silent for longest.
     pub(super) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool) {
         let outcome = match outcome {
             Outcome::Done => Stored::Done,

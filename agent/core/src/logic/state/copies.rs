@@ -1,7 +1,8 @@
-//! Copies of volumes: which node has them, and which of them are due.
+//! Copies of volumes: where they are stored, and which copies are due.
 //!
-//! A repository belongs to one volume, by its number, and is on another node or in a bucket. When a copy takes the place of a lost volume,
-//! the repository then belongs to the new volume. A repository is deleted together with the data of its volume.
+//! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
+//! another node or a bucket. When a lost volume is restored from a copy, the restored volume takes over the repository. A repository is
+//! deleted together with the data of its volume.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -75,12 +76,13 @@ impl State {
         Outcome::Done
     }
 
-    /// For how long a repository accepts new copies. It is deleted once its successor has also accepted copies for this long.
+    /// For how long a repository accepts new copies. After that time a new repository takes over. The old repository is deleted once the
+    /// new one has also accepted copies for this long.
     fn kept_ms(&self, volume: &str) -> u64 {
         self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
     }
 
-    /// The keeper's repository that takes further copies of the volume.
+    /// Returns the repository at this keeper that still accepts new copies of the volume.
     fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
         let is_open =
             |copies: &Repository| copies.origin.is_none() && self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
@@ -158,13 +160,14 @@ impl State {
         let volume = repository.volume;
         let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
         all.for_each(|copies| thin_out(&mut copies.earlier, listed_max, now));
-        // Copies on the volume's own node are the least useful. A restored volume may have such copies.
+        // If the volume now has too many repositories, the least useful one is deleted. Copies on the volume's own node are the least
+        // useful. A restored volume may have such copies.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
         // Of two repositories with recent copies, the earlier one stays. Otherwise, changing the place for copies twice in a short time
         // would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
-            // Not `changed_ms`: a restore from an old repository changes that, too.
+            // Do not use `changed_ms`, because a restore from an old repository also updates that field.
             let at_ms = copies.at_ms().unwrap_or_default();
             let is_recent = now < at_ms.saturating_add(recent_ms);
             (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { at_ms })
@@ -178,7 +181,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Prepares a volume that gets the data of a copy in this repository: the one with this time, or the newest.
+    /// Prepares a new volume that is restored from this repository. It gets the copy that was made at `at_ms`, or by default the newest
+    /// copy.
     pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64, at_ms: Option<u64>) -> Outcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
             return Outcome::refused("not_found", format!("there are no copies with the number {repository}"));
@@ -210,8 +214,8 @@ impl State {
         }
     }
 
-    /// The new volume is complete and gets its name. The volume that it replaces is given up. That volume's data may be newer than the
-    /// copy, so it stays until a person deletes it.
+    /// Called when a restored volume is complete. The new volume gets its name, and the volume that had this name becomes a given-up volume
+    /// (see `given_up.rs`). The old volume's data may be newer than the copy, so that data stays until a user deletes it.
     pub(super) fn replace_by_copy(&mut self, number: u64) -> Outcome {
         let given_up = |state: &State| state.volumes.as_ref().and_then(|volumes| volumes.given_up.get(&number)).cloned();
         let Some(GivenUpVolume { name, import, copy: Some(source), is_over: false, .. }) = given_up(self) else { return Outcome::Done };
@@ -232,7 +236,8 @@ impl State {
         Outcome::Done
     }
 
-    /// `volume`: the new volume that could not be filled; its data is deleted.
+    /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then
+    /// deleted.
     pub(super) fn volume_copy_failed(&mut self, number: u64, volume: Option<u64>, why: String, is_full: bool) -> Outcome {
         let now = self.stamp_ms;
         let why = bounded(&why, EVENT_TEXT_BYTES_MAX);

@@ -1,4 +1,4 @@
-//! The names and labels of nodes, which follow their `disco.toml`.
+//! Updates the name and the labels of a node when they change in the node's `disco.toml`.
 
 use super::{
     State,
@@ -23,7 +23,8 @@ impl State {
         if !self.allows(KIND_OF_DESCRIPTIONS) {
             return Ok(None);
         }
-        // The leader asks this for each report. The check keeps long texts from a node out of the log and the status.
+        // The leader calls this function for each report of a node. This check ensures that a node cannot put long texts into the log or
+        // the status.
         let is_long = |(key, value): (&String, &String)| join::is_invalid_text(key) || join::is_invalid_text(value);
         if join::is_invalid_name(name) || labels.len() > LABELS_MAX || labels.iter().any(is_long) {
             return Err("the node's name or labels are not valid".into());
@@ -65,8 +66,9 @@ impl State {
         }
     }
 
-    /// Called when `KIND_OF_DESCRIPTIONS` is allowed. Earlier releases did not record which labels a token allows, so workers keep the
-    /// labels that they have. (A node with a manager's token can get the cluster's keys, so a limit would not protect anything.)
+    /// Called when `KIND_OF_DESCRIPTIONS` is allowed. Earlier releases did not record which labels a token allows, so each worker is
+    /// restricted to the labels that it has now. Nodes with a manager's token are not restricted. They can get the cluster's keys, so a
+    /// restriction would not protect anything.
     pub(super) fn limit_labels(&mut self) {
         for node in self.nodes.values_mut().filter(|node| node.admitted == Role::Worker && node.label_limits.is_none()) {
             node.label_limits = Some(node.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect());

@@ -1,4 +1,4 @@
-//! Events for people: the newest `EVENTS_KEPT` are kept.
+//! Records the events that users see. Only the newest `EVENTS_KEPT` are kept.
 
 use super::State;
 use crate::model::{
@@ -7,8 +7,8 @@ use crate::model::{
 };
 
 impl State {
-    /// Events and refusals are part of the state, so all members must write the same text. Returns `text` once kind 7 is allowed, and until
-    /// then `before`, the text of earlier releases.
+    /// Events and refusals are part of the state, so all members must write the same text. Returns the new wording `text` once command kind
+    /// 7 is allowed. Until then, returns `before`, the wording of earlier releases.
     pub(super) fn reworded(&self, text: String, before: String) -> String {
         if self.allows(7) { text } else { before }
     }

@@ -1,6 +1,7 @@
-//! Volumes that people gave up. Their data stays on its node for a week, so that a person can bring it back.
+//! Manages given-up volumes, which are volumes that a user has removed or replaced. Their data stays on its node for a week, so that the
+//! user can restore them.
 //!
-//! An import uses the same records: the new volume gets its name only when all data has arrived. So services never see half of the data. If
+//! An import uses the same records. The new volume gets its name only when all data has arrived. So services never see half of the data. If
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
 use super::{State, apply::Outcome, events::bounded};
@@ -48,7 +49,7 @@ impl State {
         volume.ok_or_else(|| Outcome::refused("not_found", format!("no given-up volume has the number {number}")))
     }
 
-    /// Makes the volume of this name a given-up volume. No task may continue to use it, because its data may be deleted.
+    /// Turns the volume of this name into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
     ///
     /// # Errors
     /// There are too many given-up volumes.
@@ -146,7 +147,8 @@ impl State {
         Ok(volumes.given_up.entry(volumes.last).or_insert(volume))
     }
 
-    /// From now on, this data cannot be brought back, and the leader lets the node delete it. `early`: a person does not want to wait.
+    /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
+    /// `early` is true if a user asked for the deletion before the retention time has passed.
     fn volume_delete(&mut self, number: u64, early: bool) -> Outcome {
         match self.given_up_volume(number) {
             Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
@@ -161,7 +163,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The node has deleted the data.
+    /// Removes the record of a volume or a repository after its node has deleted the data.
     fn volume_forget(&mut self, number: u64) -> Outcome {
         let Some(volumes) = &mut self.volumes else { return Outcome::Done };
         volumes.repositories.retain(|known, repository| *known != number || !repository.is_over);

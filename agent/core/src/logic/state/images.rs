@@ -1,6 +1,6 @@
-//! Images that people have pushed: which name stands for which image, and which nodes have its files.
+//! Tracks the container images that users have pushed: which image each name refers to, and which nodes have the image's files.
 //!
-//! A service keeps the image that its name stood for at the last `disco apply` or `disco service update`. So if a person pushes a newer
+//! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. So if a user pushes a newer
 //! image of the same name, the managers keep the older one as long as a service may need it.
 
 use super::{State, apply::Outcome, events::bounded};
@@ -80,8 +80,9 @@ impl State {
         specs.any(|spec| uses_image(spec, name)) || self.files_of_modules().any(|image| image.name == name)
     }
 
-    /// The images that every manager must have. These are the pushed images, their earlier versions that services may still need, and the
-    /// files from beside cluster.js that are named by services or by the kept modules.
+    /// The images that every manager must have. These are the pushed images, and their earlier versions that services may still need. Files
+    /// from the folder of cluster.js are stored as images, too. They are included if a service or a kept version of the modules refers to
+    /// them.
     pub fn images_of_managers(&self) -> Vec<Image> {
         let is_pushed = |image: &Image| self.images.iter().any(|images| images.contains_key(&full_name(&image.name)));
         let specs = self.services.values().flat_map(|service| service.specs.values());
@@ -94,15 +95,16 @@ impl State {
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
-    /// The files from beside cluster.js that are named by any kept version of the modules. A rollback to earlier modules needs them.
+    /// Returns the images of the files from the folder of cluster.js that any kept version of the modules refers to. A rollback to earlier
+    /// modules needs them.
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {
         let sets = self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
         sets.flat_map(|(project, sets)| sets.iter().flat_map(|set| FileList::of(&set.files).images(project)))
     }
 
-    /// If a container writes to a folder from beside cluster.js, that folder becomes a volume. The volume gets the folder's content only
-    /// once, when it is created. So once the volume exists, the service keeps the content that it was declared with, and later changes to
-    /// the folder do not count as changes to the service.
+    /// If a container writes to a folder that was uploaded together with cluster.js, that folder becomes a volume. The volume gets the
+    /// folder's content only once, when it is created. So once the volume exists, the service keeps the content that it was declared with,
+    /// and later changes to the folder do not count as changes to the service.
     pub fn keep_contents(&self, declaration: &mut Declaration) {
         for (name, spec) in &mut declaration.services {
             let known = self.services.get(name).and_then(|service| service.spec().container.as_deref());
@@ -120,9 +122,9 @@ impl State {
         }
     }
 
-    /// The nodes, except `me`, that have the files of this image, as far as the state tells: the nodes that run a task with this image and,
-    /// if the image was pushed, the managers. The list begins with a different node for each `me`, so that nodes do not all ask the same
-    /// one first.
+    /// Returns the nodes other than `me` that should have the files of this image. These are the nodes that run a task with the image. For
+    /// a pushed image, the managers are included, too. The list begins with a different node for each `me`, so that nodes do not all ask
+    /// the same one first.
     pub fn nodes_with_image(&self, digest: Digest, is_pushed: bool, me: NodeId) -> Vec<&NodeRecord> {
         let has_it = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.digests().any(|one| one == digest));
         let runs_it = |node: &NodeRecord| {
@@ -138,7 +140,8 @@ impl State {
     }
 }
 
-/// Whether a service uses the pushed image of this full name, as its image or for files from beside cluster.js.
+/// Whether a service uses the pushed image of this full name, either as its container image or as the image that holds files from the
+/// folder of cluster.js.
 fn uses_image(spec: &ServiceSpec, name: &str) -> bool {
     let has_name =
         |container: &ContainerSpec| full_name(&container.image.name) == name || container.file_images().any(|files| files.name == name);

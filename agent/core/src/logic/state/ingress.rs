@@ -28,7 +28,8 @@ impl State {
         }
         let of_service = |(service, public, port): (&str, &Public, u16)| {
             let logins = public.password.as_ref().map(|name| {
-                // A service whose password is not set must not be open to everybody.
+                // If the password's secret is not set, use an empty list of logins. That refuses every visitor, instead of admitting
+                // everybody.
                 open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()))
             });
             let target = self.target(service);
@@ -101,7 +102,7 @@ impl State {
                 }
             }
         }
-        // If a service brings its own certificate for a host, no other project may use that host. Otherwise one project could replace the
+        // If a service supplies its own certificate for a host, no other project may use that host. Otherwise one project could replace the
         // certificate of another project, or stop its renewal.
         for (name, service) in &known {
             let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| Project::of(other) != Project::of(service)) else {
@@ -110,8 +111,8 @@ impl State {
             let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
             return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
         }
-        // A name with `*` must not cover a name of another project. Otherwise that project could get the visitors of the `*` name, and
-        // their cookies, under the certificate of the `*` name.
+        // A name with `*` must not cover a name of another project. Otherwise the other project would receive visitors and cookies that are
+        // meant for the wildcard name, and could serve them under the wildcard's certificate.
         for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
             let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
             if let Some((name, service)) =

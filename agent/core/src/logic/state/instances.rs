@@ -51,8 +51,8 @@ impl State {
 
     pub(super) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> Outcome {
         let stamp = self.stamp_ms;
-        // Keep this many launches even if they seem older than an hour. They may only seem so old because the cluster's time jumped ahead,
-        // and then the leader must still count them.
+        // Keep the times of the last `kept` launches even if they seem older than an hour. The cluster's time may have jumped ahead, and
+        // then these launches must still count towards the hourly limit.
         let kept = if self.allows(6) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
         while self.launches.len() > kept && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp) {
             self.launches.pop_front();
@@ -100,8 +100,8 @@ impl State {
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
-        // The node is lost because its instance was stopped on purpose. Count the time of the loss from now on. Otherwise the plan might
-        // replace the instance instead of starting it.
+        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Restart the time
+        // for which the node counts as lost. Otherwise the plan might replace the instance instead of starting it.
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }

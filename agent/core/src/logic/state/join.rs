@@ -74,7 +74,7 @@ impl State {
         Outcome::TokenCreated { id }
     }
 
-    /// Replaces the hash of each token with the public half of its key pair, once no earlier build has to read the state.
+    /// Replaces the hash of each token with the public key that is derived from the token, once no earlier build has to read the state.
     pub(super) fn keep_only_keys_of_tokens(&mut self) {
         if !self.allows(token::KIND_OF_KEYS) {
             return;
@@ -101,8 +101,8 @@ impl State {
             return refused;
         }
         if let Some(known) = self.nodes.get(&joiner.id) {
-            // A node that did not receive the reply may repeat the request with the same key until it is ready. (If its machine has stopped
-            // since, the node is lost.)
+            // A node that did not receive the reply may repeat the request with the same key until the node is ready. The state `Lost` is
+            // accepted, too, because the node's machine may have stopped since the first request.
             let again = known.public_key == joiner.public_key && matches!(known.state, NodeState::Joining | NodeState::Lost);
             return match again {
                 true => Outcome::Joined { node: joiner.id, stamp_ms: known.joined_ms },
@@ -154,8 +154,8 @@ impl State {
         Outcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
-    /// Whether this credential would admit the node now, or the node was admitted already and may ask again. This changes nothing: only
-    /// `join` decides.
+    /// Whether this credential would admit the node now, or the node was admitted already and may ask again. This is only a check. It does
+    /// not use up the credential, and `join` makes the final decision.
     pub fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
         let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
@@ -233,7 +233,8 @@ impl State {
     }
 }
 
-/// The labels of a node: those from its token, and the node's own values where the token allows any value.
+/// Returns the labels that a node gets. A label with a fixed value comes from the node's token. If the token allows any value for a label,
+/// the node's own value is used.
 ///
 /// # Errors
 /// The node has a label that its token does not allow. This is refused because placement and the choice of managers trust labels.
@@ -252,7 +253,7 @@ pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Re
     Ok(allowed.chain(own.clone()).collect())
 }
 
-/// The name with the first digits of the node's id, for a node whose name is taken.
+/// Appends the first digits of the node's id to the name. Used if another node already has the name.
 pub(super) fn numbered(name: &str, id: NodeId) -> String {
     format!("{name}-{:.4}", id.to_string())
 }

@@ -48,7 +48,8 @@ impl State {
         Outcome::Existed(removed.is_some())
     }
 
-    /// Up to `limit` entries of a project whose key starts with `prefix` and comes after `after`; and whether there are more.
+    /// Returns up to `limit` entries of a project whose keys start with `prefix` and sort after `after`. The flag says whether there are
+    /// more.
     pub fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;

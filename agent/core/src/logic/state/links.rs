@@ -1,4 +1,5 @@
-//! Links: computes from the state which connections a node must carry (`model/link.rs`).
+//! Computes a node's link table from the state. A link lets a task connect to another service on any node, and the table lists the
+//! connections that the node must forward (`model/link.rs`).
 
 use super::State;
 use crate::model::{
@@ -73,7 +74,7 @@ impl State {
         others.map(|other| (other.id, other.address.clone())).collect()
     }
 
-    /// Where connections to the service lead now.
+    /// Returns the current destinations for connections to the service.
     pub fn target(&self, service: &str) -> Target {
         let spec = self.services.get(service).map(ServiceRecord::spec);
         let ports = spec.into_iter().flat_map(|spec| &spec.ports);
@@ -81,14 +82,14 @@ impl State {
         let visited = spec.filter(|spec| spec.public.is_some()).and_then(|spec| self.first_port(spec));
         let answering = |is_wanted| self.tasks_of(service).filter(move |task| task.wanted == is_wanted);
         let mut endpoints: Vec<Endpoint> = answering(true).filter_map(|task| self.endpoint(task)).collect();
-        // A new task may run already but not listen yet. Until then, visitors reach the tasks that it replaces.
+        // A new task may run already but not listen yet. Until it listens, visitors reach the tasks that it replaces.
         if visited.is_some_and(|port| !endpoints.iter().any(|endpoint| endpoint.ports.contains_key(&port))) {
             endpoints.extend(answering(false).filter_map(|task| self.endpoint(task)));
         }
         Target { endpoints, external: spec.and_then(|spec| spec.external.clone()), public_ports: published.chain(visited).collect() }
     }
 
-    /// `None`: the task takes no connections.
+    /// Returns the address and the ports of a task, or `None` if the task accepts no connections.
     fn endpoint(&self, task: &TaskRecord) -> Option<Endpoint> {
         let node = self.nodes.get(&task.node).filter(|node| task.still_answers(Some(node.state)))?;
         let declared = self.spec_of(task)?.ports.iter().filter(|port| !port.udp);

@@ -1,8 +1,9 @@
-//! `on_loss`: if a node is lost, the cluster automatically replaces its volumes with their newest copies.
+//! Implements the volume option `on_loss`: if a node is lost, the cluster automatically replaces its volumes with their newest copies.
 //!
-//! Each task that may write to these volumes must have a lease (`model::lease`), and that lease must have expired. If services use several
-//! volumes together, one log entry gives the names of all of them to the new volumes. Until then the old volumes are untouched, so the
-//! restore is cancelled if their node returns.
+//! Each task that may write to these volumes must run under a lease (a time-limited permission, see `model::lease`). The restore begins
+//! only after that lease has expired, so the task has certainly stopped. The data is restored into new volumes. If services use several
+//! volumes together, a single log entry switches all their names to the new volumes. Until that entry, the old volumes are untouched, so
+//! the restore is cancelled if their node returns.
 
 use super::{State, apply::Outcome, events::bounded, rough};
 use crate::model::{
@@ -28,7 +29,7 @@ impl State {
     }
 
     /// # Errors
-    /// Why the cluster cannot restore this volume by itself now, as text for people.
+    /// Why the cluster cannot restore this volume by itself now, as text for the user.
     pub fn loss(&self, name: &str) -> Result<Loss, String> {
         let from = self.volume(name).ok_or_else(|| format!("there is no volume `{}`", bounded(name, NAME_BYTES_MAX)))?.node;
         let mut loss = Loss { after_ms: 0, parts: Vec::new() };
@@ -90,7 +91,7 @@ impl State {
             let outcome = self.volume_from_copy(name, to, repository, *number, None);
             match self.change_source(*number) {
                 Some(source) => source.together.clone_from(&together),
-                // `check_losses` cancels the other parts.
+                // This volume could not be created. `check_losses` then cancels the restores of the other volumes.
                 None => return outcome,
             }
         }
@@ -116,7 +117,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Cancels the restores of `on_loss` that must not complete.
+    /// Cancels the restores of `on_loss` whose conditions no longer hold, for example because the lost node is back.
     pub(super) fn check_losses(&mut self) {
         while let Some((new, why)) = self.arriving_in_vain() {
             self.event("volume.not_restored", &new.name, why);

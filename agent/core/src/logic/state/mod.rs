@@ -82,7 +82,8 @@ pub struct State {
     /// The CA's certificate, DER.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
-    /// Each recovery from a lost majority raises this number, so that operations from before and after it never have the same id.
+    /// The number of recoveries from the loss of most managers. It is part of each operation id, so that operations from before and after a
+    /// recovery never have the same id.
     #[n(3)]
     pub epoch: u32,
     #[n(4)]
@@ -173,7 +174,7 @@ pub struct State {
     /// The secrets of all projects (kind 7); `None` if there are none.
     #[n(61)]
     pub secrets: Option<BTreeMap<SecretName, SecretRecord>>,
-    /// The images that people have pushed, by their full names (kind 7); `None` if there are none.
+    /// The images that users have pushed, by their full names (kind 7); `None` if there are none.
     #[n(62)]
     pub images: Option<BTreeMap<String, PushedImage>>,
     /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`: nothing was posted there yet.
@@ -287,7 +288,7 @@ impl State {
         node.leaving || self.instance_of(node.id).is_some_and(|i| i.desired == InstanceDesired::Terminated || i.ended())
     }
 
-    /// Marks the seats of the group's members as used. Called after each applied membership entry.
+    /// Sets `seated` for each node whose seat is in the Raft group. Called after each applied membership entry.
     pub fn seats_taken(&mut self, is_member: impl Fn(MemberId) -> bool) {
         for node in self.nodes.values_mut() {
             node.seated |= node.member.is_some_and(&is_member);

@@ -1,8 +1,8 @@
 //! Moves volumes to another node without losing a write.
 //!
 //! The steps are those of [`MoveStep`]. Once the last copy begins, the state places no task that uses the volumes. At the end, one log
-//! entry gives the names of the old volumes to the new ones. Until this entry the old volumes are untouched, so a move that fails only has
-//! to be forgotten.
+//! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
+//! rollback.
 
 use super::{State, apply::Outcome, backups::reachable, events::bounded};
 use crate::model::{
@@ -13,7 +13,7 @@ use crate::model::{
     volume::{GivenUpVolume, VolumeRecord},
 };
 
-/// A move is given up when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
+/// A move is cancelled when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
 const FAILURES_MAX: u32 = 6;
 
 impl State {
@@ -27,7 +27,7 @@ impl State {
         spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"))
     }
 
-    /// This volume and all others on its node that services use together with it, in the order of their names.
+    /// Returns this volume, and all other volumes on its node that services use together with it. The list is sorted by name.
     pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
         let specs = || self.services.values().map(|service| service.spec());
         let names =
@@ -75,7 +75,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The current move, but only if its next part uses this repository.
+    /// The current move, but only if the next volume to transfer (`next_part`) uses this repository.
     fn move_at(&mut self, repository: u64) -> Option<&mut Move> {
         let moving = self.volumes.as_mut()?.moving.as_deref_mut();
         moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
@@ -156,7 +156,7 @@ impl State {
         }
     }
 
-    /// Removes the record of the move, and lets the new node delete its repositories.
+    /// Removes the record of the move, and marks the move's temporary repositories for deletion.
     fn take_move(&mut self) -> Option<Box<Move>> {
         let moving = self.volumes.as_mut()?.moving.take()?;
         moving.parts.iter().for_each(|part| self.end_copies_of(part.new));

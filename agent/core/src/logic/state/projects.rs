@@ -1,7 +1,7 @@
 //! Where the state stores each project's script and keys.
 //!
-//! The script and the keys of the first project are fields of the state itself, as before a cluster could have several projects. So while
-//! there is only one project, the state has the same encoding as before.
+//! The script and the keys of the first project are fields of the state itself, because earlier releases had only one project and stored
+//! them there. So while there is only one project, the state has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
 use crate::model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
@@ -18,7 +18,7 @@ pub struct ProjectRecord {
 }
 
 impl State {
-    /// The first project, then the others by name.
+    /// Iterates over all projects: the first project, and then the others sorted by name.
     pub fn projects(&self) -> impl Iterator<Item = &Project> {
         static FIRST: Project = Project::FIRST;
         std::iter::once(&FIRST).chain(self.projects.iter().flat_map(BTreeMap::keys))

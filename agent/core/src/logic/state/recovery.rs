@@ -1,17 +1,17 @@
-//! How the state changes when one manager continues without the others, after their majority was lost (`disco recover`).
+//! How the state changes when one manager continues without the others, after most managers were lost (`disco recover`).
 
 use super::State;
 use crate::model::ids::{MemberId, NodeId};
 
-/// Added to the last numbers of seats, tasks, volumes and CA versions. The lost managers may have given out numbers that this node does not
-/// know. These numbers may still be in use, for a seat on the disk of a remaining node or for a process on a worker. The lost managers
-/// cannot have given out as many numbers as this.
+/// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost managers may have assigned numbers that
+/// this node has never seen. Such a number may still be in use, for example by a seat on the disk of a surviving node, or by a process on a
+/// worker. The jump skips these numbers, because the lost managers cannot have assigned this many.
 const NUMBERS_JUMP: u64 = 1 << 20;
 
 impl State {
-    /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The other nodes stay in the cluster and get
-    /// new seats later. Lost managers that have volumes also stay, until a person gives up their data or repairs the machine. Returns the
-    /// new seat.
+    /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The other nodes stay in the cluster and get new
+    /// seats later. Lost managers that have volumes also stay, until an administrator removes the volumes or repairs the machine. Returns
+    /// the new seat.
     pub fn recover(&mut self, me: NodeId, lost: &[NodeId], from_index: u64) -> MemberId {
         self.epoch += 1;
         let member = MemberId(self.next_member + NUMBERS_JUMP);
@@ -21,7 +21,7 @@ impl State {
         if self.allows(7) {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += NUMBERS_JUMP;
-            // The lost entries may have brought a given-up volume back, so restart the time until its deletion.
+            // A lost log entry may have restored a given-up (removed) volume. So restart the retention time of all such volumes.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
         }

@@ -1,7 +1,7 @@
-//! The backup of a whole cluster, and how a new cluster takes its content (`disco backup`, `disco restore`).
+//! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`, `disco restore`).
 //!
 //! The new cluster keeps its own id, CA, node and machine. So neither cluster recognizes the nodes and machines of the other. The new
-//! cluster takes what people have put into the old one: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! cluster takes over the user data of the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
 
 use super::State;
 use crate::{
@@ -22,8 +22,9 @@ use crate::{
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Stored in `ScriptRecord::digest` if making the backup changed the project's services. The next declaration of the same modules then
-/// counts as a repetition, so that it does not undo what people have changed by hand.
+/// A placeholder for `ScriptRecord::digest`. Making a backup can change the specs of a project's services (see `forget_first_contents`),
+/// and then the real digest of the project's declaration is unknown. With this placeholder, the next declaration from the same modules is
+/// treated as unchanged. Otherwise that declaration would be applied again, and would undo changes that users have made by hand.
 pub(super) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
@@ -64,7 +65,7 @@ impl ClusterBackup {
     /// Decodes a backup, and checks that this build can use all of it.
     ///
     /// # Errors
-    /// The reason, as text for people.
+    /// The reason, as text for the user.
     pub fn read(bytes: &[u8]) -> Result<ClusterBackup, String> {
         let backup: ClusterBackup =
             codec::decode(bytes).map_err(|_| "it has no backup of a cluster, or one of a newer release of Disco")?;
@@ -93,8 +94,8 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
-    /// Removes the initial files from the mounts of volumes that exist already. Such a volume does not need the files again. They are not
-    /// in the backup, so tasks would otherwise wait for them.
+    /// Removes the initial files from the mounts of volumes that exist already. Such a volume does not need the files again. The files are
+    /// not in the backup, so tasks that still referred to them would wait for ever.
     fn forget_first_contents(&mut self) {
         let mut changed = BTreeSet::new();
         for service in self.services.values_mut() {
@@ -135,7 +136,8 @@ impl State {
     /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the seat. `nodes`: see
     /// [`Origin::awaited_nodes`].
     ///
-    /// The code names every field of the state, so that a new field does not compile before its author has decided whether to restore it.
+    /// The code lists every field of the state on purpose. If a field is added, this function fails to compile until the author decides
+    /// whether to restore the field.
     pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
         #[rustfmt::skip]
         let State {
@@ -174,7 +176,8 @@ impl State {
         others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
     }
 
-    /// Each volume stays on its old node, which is not in this cluster. So its services wait for the data, and never get an empty volume.
+    /// Keeps each volume assigned to its old node, although that node is not in this cluster. So the volume's services wait until the data
+    /// is restored, and never start with an empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         (volumes.given_up, volumes.zones, volumes.moving) = Default::default();
@@ -190,7 +193,7 @@ impl State {
         self.forget_unused_copies();
     }
 
-    /// Forgets each repository that came from an earlier cluster, once its volume is gone. Their files stay in the bucket.
+    /// Forgets each repository that came from an earlier cluster, once its volume is gone. The repository's files stay in the bucket.
     pub(super) fn forget_unused_copies(&mut self) {
         let Some(volumes) = self.volumes.as_mut().filter(|_| self.origin.is_some()) else { return };
         volumes.repositories.retain(|number, copies| {
@@ -200,8 +203,8 @@ impl State {
         });
     }
 
-    /// Ends the wait for nodes if enough are ready. Waits for at most `wanted` nodes, because a person who scales down does not want to
-    /// wait for more.
+    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to `wanted`, because a user who scales down
+    /// does not want to wait for more.
     pub(super) fn count_awaited_nodes(&mut self, wanted: u32) {
         let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
         if let Some(Origin { awaited_nodes, .. }) = &mut self.origin {

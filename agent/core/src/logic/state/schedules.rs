@@ -1,7 +1,8 @@
-//! Services with a schedule: which time comes next, and how the newest runs ended.
+//! For each service with a schedule, records when the next run is due, and how the newest runs ended.
 //!
-//! The state stores the next time and not the last one. So if one or more times pass while no node leads, one run follows as soon as a node
-//! leads. The leader computes the times, because two releases may read a schedule differently.
+//! The state stores the time of the next run. So if one or more scheduled times pass while there is no leader, exactly one run starts once
+//! there is a leader again. The leader computes each time and writes it to the log. Members must not compute it themselves, because two
+//! releases may interpret a schedule differently.
 
 use super::{SetBack, State, apply::Outcome, services::no_service};
 use crate::model::{
@@ -44,7 +45,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Lets the leader begin a run now, because a person asked for it.
+    /// Makes a run due at once, because a user asked for it.
     pub(super) fn run_now(&mut self, name: &str) -> Outcome {
         let now = self.stamp_ms;
         let Some(service) = self.services.get_mut(name) else { return no_service(name) };
@@ -58,7 +59,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Records the end of a task if it is a run.
+    /// If the task belongs to a scheduled run and has ended, records the result of that run.
     pub(super) fn run_ended(&mut self, service: &str, seen: &TaskSeen) {
         match seen.state {
             TaskState::Exited => self.end_run(service, seen.number, None),
@@ -67,7 +68,7 @@ impl State {
         }
     }
 
-    /// Records that a run was given up, if the task is a run that has not ended.
+    /// If the task belongs to a scheduled run that has not ended, records that run as failed.
     pub(super) fn give_up_run(&mut self, service: &str, task: TaskNumber, node: NodeId) {
         let why = match self.nodes.get(&node) {
             None => "its node was removed".to_owned(),
@@ -97,8 +98,8 @@ impl ServiceRecord {
 }
 
 impl SetBack {
-    /// Lets the leader compute the next time again. The stored time came from a clock that was wrong: it may be far in the future, and all
-    /// runs until then would be lost.
+    /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock. It may be far in the
+    /// future, and all runs until then would be lost.
     pub(super) fn correct_runs(self, runs: &mut Runs) {
         runs.next_ms = None;
         runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));

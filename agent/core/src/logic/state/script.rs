@@ -1,4 +1,4 @@
-//! A project's script: its modules by version, their declaration, and the error of the last run.
+//! Stores a project's script: the versions of its JavaScript modules, what these modules declare, and the error of the last run.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project, restore::UNKNOWN_DIGEST, services};
 use crate::model::{
@@ -31,8 +31,8 @@ impl State {
         }
         let pushed_ms = self.stamp_ms;
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // Unchanged modules do not become a new version for rollbacks. But they are applied again, which undoes changes that people made by
-        // hand.
+        // Identical modules replace the newest version, so that a rollback still returns to different modules. But they are applied again,
+        // which undoes changes that users made by hand.
         let is_same = script.sets.back().is_some_and(|set| set.files == files && set.version == script.version);
         if is_same {
             script.sets.pop_back();
@@ -50,7 +50,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Makes `leader()` run once for the modules that come into force, even if the leader stays the same.
+    /// Makes the script's hook `leader()` run once for the newly activated modules, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
         // Earlier releases (before kind 7) call it only after an election.
         let calls_again = self.allows(7);
@@ -106,7 +106,7 @@ impl State {
             self.service_remove(&name);
         }
         for (name, mut spec) in declaration.services {
-            // A declaration replaces the number of copies that a person set by hand.
+            // A declaration replaces the number of copies that a user set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
                 if !new_modules {
@@ -192,7 +192,8 @@ impl State {
     pub(super) fn script_led(&mut self, project: &Project, term: u64) -> Outcome {
         let is_new = self.allows(7);
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // If `configure` of new modules has not been applied yet, the command refers to `leader()` of the previous modules, so ignore it.
+        // Ignore the command if new modules have arrived and their `configure` has not been applied yet. The command then comes from the
+        // `leader()` hook of the previous modules.
         if !is_new || script.version == script.applied {
             script.led_term = script.led_term.max(term);
         }
@@ -200,8 +201,8 @@ impl State {
     }
 }
 
-/// Keeps a service's image when the modules in force declare the service again. `disco service update` may have chosen a newer image since
-/// the modules were applied.
+/// Keeps a service's image when unchanged modules declare the service again. `disco service update` may have chosen a newer image since the
+/// modules were applied.
 fn keep_image(spec: &mut ServiceSpec, running: &ServiceSpec) {
     if let (Some(new), Some(running)) = (&mut spec.container, &running.container)
         && new.image.name == running.image.name

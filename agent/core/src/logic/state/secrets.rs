@@ -48,7 +48,7 @@ impl State {
             return Outcome::Done;
         }
         secrets.insert(key.clone(), record);
-        // If no task of an update has the old value yet, nothing is replaced: the plan starts the tasks with the new value.
+        // Skip a service whose update has not placed any task yet, because the update will start its tasks with the new value anyway.
         let has_begun = |s: &ServiceRecord| s.roll != Rollout::InProgress || self.tasks_of(&s.name).any(|task| task.version == s.version);
         let users = self.services.values().filter(|service| names(&service.name, service.spec(), &key) && has_begun(service));
         for service in users.map(|service| service.name.clone()).collect::<Vec<_>>() {
@@ -76,7 +76,8 @@ impl State {
         self.secrets.take_if(|secrets| secrets.is_empty());
     }
 
-    /// The services whose newest version or whose tasks name the secret. Returns their names as the secret's project writes them.
+    /// The services whose newest version or whose tasks name the secret. Returns their short names, as used in the `cluster.js` of the
+    /// secret's project.
     pub fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
         let runs = |service: &ServiceRecord| {
             let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));

@@ -21,8 +21,8 @@ use crate::model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// The number of copies wanted now. A number set by hand overrides the declared one; `every-node` counts the nodes that may have a
-    /// copy; a schedule counts the runs that have not ended.
+    /// The number of copies wanted now. A number set by hand overrides the declared number. For `every-node`, this is the number of
+    /// eligible nodes. For a service with a schedule, it is the number of runs that have not ended.
     pub fn desired(&self, service: &ServiceRecord) -> u32 {
         if service.spec().schedule.is_some() {
             return service.runs.as_ref().map_or(0, |runs| runs.going() as u32);
@@ -74,7 +74,8 @@ impl State {
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
-                // Tasks of a removed service with this name may still run. They must not seem to have the new spec.
+                // Tasks of a removed service with this name may still run. Start above their version numbers, so that they are not mistaken
+                // for tasks of the new spec.
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(7));
                 let version = former.unwrap_or(0) + 1;
                 let record = ServiceRecord {
@@ -96,8 +97,8 @@ impl State {
         }
     }
 
-    /// Adds the next version, and returns its number. Tasks whose process may keep running get the new version at once, unless `carry_over`
-    /// is false, as for a restart.
+    /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
+    /// without a restart. `carry_over` set to false prevents this, so that all tasks are replaced.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, carry_over: bool) -> u64 {
         let remembers_restart = self.allows(7);
         let Some(service) = self.services.get_mut(name) else { return 0 };
@@ -125,7 +126,8 @@ impl State {
         next
     }
 
-    /// Keeps the newest spec, the specs of existing tasks, the spec that was rolled out last, and the target of a rollback.
+    /// Drops the specs that are no longer needed. Keeps only the newest spec, the specs of existing tasks, the spec that was rolled out
+    /// last, and the target of a rollback.
     pub(super) fn drop_unused_specs(&mut self, name: &str) {
         let mut kept: BTreeSet<u64> = self.tasks_of(name).map(|t| t.version).collect();
         let Some(service) = self.services.get_mut(name) else { return };
@@ -323,7 +325,8 @@ impl State {
         let (mut up, mut coming) = (0, 0);
         for task in self.tasks_of(name).filter(|t| t.wanted) {
             let node = self.nodes.get(&task.node).map(|n| n.state);
-            // A task that has ended as intended needs no node any more. Earlier releases (before kind 7) did not count it.
+            // A task that has ended as intended counts as up even if its node is lost. Earlier releases (before kind 7) did not count such
+            // a task.
             let is_done = self.allows(7) && task.seen.state == TaskState::Exited;
             up += u32::from(is_done || task.is_up_on(node));
             coming += u32::from(task.is_coming_on(node));

@@ -1,36 +1,39 @@
-//! The sizes of volumes. A node gives a volume its size before a task starts, so a change of the size replaces the volume's tasks.
+//! The sizes of volumes. A node applies a volume's size limit before a task starts. So if the size changes, the tasks that use the volume
+//! must be replaced.
 
 use super::State;
 use crate::model::{service::Rollout, task::TaskState};
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// The most bytes that a volume of this full name may take; `None`: it has no limit.
+    /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no limit.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
         self.backups_of(volume)?.sizes.get(volume).copied()
     }
 
-    /// The size limits (`size_of`) of all volumes, including those that were given up or are still being filled.
+    /// The size limits (`size_of`) of all volumes, including volumes that were removed but still have their data, and volumes that are
+    /// still being restored.
     pub fn volume_sizes(&self) -> BTreeMap<String, u64> {
         let names = self.volumes().map(|(name, _)| name).chain(self.given_up_volumes().map(|volume| volume.name.as_str()));
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 
-    /// Replaces the tasks whose volumes have changed their size. Finished jobs do not run again. `before`: an earlier `volume_sizes`.
+    /// Replaces the tasks whose volumes have changed their size. Finished jobs do not run again. `before` is the result of `volume_sizes`
+    /// from before the change.
     pub(super) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
         let (now, mut services) = (self.volume_sizes(), BTreeSet::new());
         for task in self.tasks.values_mut().filter(|task| task.wanted && task.seen.state != TaskState::Exited) {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name))) {
-                // Stop all these tasks at once, because the size can change only while no task uses the volume, and the updates of their
-                // services may wait for each other.
+                // The size can change only while no task uses the volume. So stop all these tasks at once. Leaving this to the updates of
+                // their services would not work, because these updates may wait for each other.
                 task.wanted = false;
                 services.insert(task.service.clone());
             }
         }
         for name in &services {
-            // If the update waits or stops, the plan starts the last completed version. Record the current version as that one, so that the
-            // plan does not start an older image.
+            // If the update waits or stops, the plan starts the last completed version. Record the current version as the last completed
+            // version, so that the plan does not start an older image.
             if let Some(service) = self.services.get_mut(name).filter(|service| service.roll == Rollout::Done) {
                 service.last_completed = Some(service.version);
             }

@@ -25,8 +25,8 @@ impl State {
         self.tasks.values().filter(|t| t.node == node).map(order).collect()
     }
 
-    /// Whether a task that must stop waits for its last visitors. It does not wait if no other task takes connections, because its
-    /// successor may need its place.
+    /// Whether a task that must stop first finishes the requests of its visitors (drains). The task does not drain if no other task of the
+    /// service accepts connections, because its successor may be waiting for its resources.
     fn drains(&self, task: &TaskRecord) -> bool {
         let is_public = || self.services.get(&task.service).is_some_and(|service| service.spec().public.is_some());
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
@@ -34,15 +34,16 @@ impl State {
     }
 
     /// The image that a task's node must have before an update stops the task. `None`: the update need not wait for an image, for example
-    /// because the next task starts while this one still runs. Such an overlap is certain only if the service needs no resource that can
-    /// run out on a node.
+    /// because the new task starts while the old task still runs. Such an overlap is certain only if the service needs no volume on this
+    /// node, and reserves no memory, CPU or public port.
     pub fn next_image(&self, task: &TaskRecord) -> Option<NextImage> {
         let service = self.services.get(&task.service)?;
         let image = |spec: &ServiceSpec| spec.container.as_ref().map(|container| container.image.clone());
         let (next, new) = (service.spec(), image(service.spec())?);
         let is_replaced =
             task.wanted && task.version != service.version && service.roll == Rollout::InProgress && self.desired(service) > 0;
-        // Another service may make a shared volume on this node at any moment.
+        // A volume that does not exist yet may still tie the service to this node, because another service that shares the volume may
+        // create it here at any moment.
         let is_shared = |name| self.users_of_volume(name).any(|user| user != service.name);
         let stays_here = next.data().any(|name| self.volume(name).map_or_else(|| is_shared(name), |volume| volume.node == task.node));
         let needs_room = next.memory.is_some() || next.cpus_milli.is_some() || next.has_public_port();
@@ -65,7 +66,7 @@ impl State {
         }
     }
 
-    /// Which of these reports contain news about the node's tasks.
+    /// Returns those of the node's task reports that differ from what the state has recorded.
     pub fn news_of(&self, node: NodeId, seen: &[TaskSeen]) -> Vec<TaskSeen> {
         let is_new = |seen: &TaskSeen| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
         seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new).collect()
@@ -87,7 +88,7 @@ impl State {
         let Some(service) = self.services.get(&name) else {
             return Outcome::refused("not_found", format!("no service `{name}`"));
         };
-        // While an update is stopped or waits for another service, missing copies run the version from before it.
+        // While an update is stopped or waits for another service, missing copies run the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.waits_for_others(service).is_some();
         let kept = rests && service.specs.contains_key(&version);
         if version != service.version && !kept {

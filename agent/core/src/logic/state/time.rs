@@ -11,8 +11,8 @@ pub struct SetBack {
 }
 
 impl SetBack {
-    /// A time stamp later than `to` was made while the time was wrong, so it moves back by the same amount. So no record seems older than
-    /// it did before.
+    /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was wrong, so it moves back by as much as the
+    /// cluster's time. As a result, no record seems older than it did before.
     pub fn correct(self, stamp_ms: &mut u64) {
         if *stamp_ms > self.to {
             *stamp_ms = stamp_ms.saturating_sub(self.from - self.to);
@@ -45,8 +45,8 @@ impl SetBack {
 }
 
 impl State {
-    /// Sets the cluster's time back to `to`. The code names every field of the state, so that a new field does not compile before its
-    /// author has decided whether it contains times.
+    /// Sets the cluster's time back to `to`. The code lists every field of the state on purpose. If a field is added, this function fails
+    /// to compile until the author decides whether the field contains times.
     pub(super) fn clock_set_back(&mut self, to: u64) -> Outcome {
         let by = SetBack { from: self.stamp_ms, to };
         if to >= by.from {

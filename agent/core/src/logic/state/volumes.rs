@@ -1,8 +1,8 @@
-//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a person gives up the
-//! data.
+//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a user removes (gives up)
+//! the volumes.
 //!
 //! A volume is created when the first task that needs it is placed, and it stays on that node. The state itself refuses to remove a node
-//! that has volumes, or to end its machine. So no plan, script or older leader can lose data by mistake. A person gives up a volume with
+//! that has volumes, or to end its machine. So no plan, script or older leader can lose data by mistake. A user gives up a volume with
 //! `VolumeChange::Remove`.
 
 use super::{State, apply::Outcome, events::bounded};
@@ -18,7 +18,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Volumes {
-    /// The volumes by their full names. A folder of the node is stored under its path.
+    /// The volumes by their full names. If a service writes to a plain folder of the node, that folder is listed here under its absolute
+    /// path.
     #[n(0)]
     pub by_name: BTreeMap<String, VolumeRecord>,
     /// The number of the newest volume; the first one is 1.
@@ -28,7 +29,8 @@ pub struct Volumes {
     #[n(2)]
     #[cbor(default)]
     pub given_up: BTreeMap<u64, GivenUpVolume>,
-    /// The folders with copies, by their numbers. Repositories and volumes share one sequence of numbers.
+    /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories and volumes share one sequence of
+    /// numbers.
     #[n(3)]
     #[cbor(default)]
     pub repositories: BTreeMap<u64, Repository>,
@@ -36,7 +38,8 @@ pub struct Volumes {
     #[n(4)]
     #[cbor(default)]
     pub zones: BTreeMap<NodeId, String>,
-    /// The move in progress. There is only one at a time, because a second move could delay the first while its services are stopped.
+    /// The move in progress. There is only one at a time, because a second move could delay the first one, and so prolong the downtime of
+    /// its services.
     #[n(5)]
     pub moving: Option<Box<Move>>,
 }
@@ -68,8 +71,8 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// Why this node and its machine must stay: it has volumes, an old volume that was replaced by a copy, or the newest copy of a volume
-    /// whose own node is lost. `None`: it has none of these.
+    /// Returns the reason why this node and its machine must not be removed, or `None` if the node holds no needed data. Needed data is a
+    /// volume, an old volume that was replaced by a copy, or the newest copy of a volume whose own node is lost.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
         let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
@@ -88,7 +91,7 @@ impl State {
         self.machines().filter_map(|machine| self.keeps_data(machine.node?))
     }
 
-    /// Describes a volume for people, like `data (used by db)`.
+    /// Describes a volume for the user, like `data (used by db)`.
     fn volume_text(&self, name: &str) -> String {
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if users.is_empty() { format!("{name} (not used)") } else { format!("{name} (used by {})", users.join(", ")) }
@@ -133,8 +136,8 @@ impl State {
         Ok(())
     }
 
-    /// A person gives up a volume. `used`: do this even if services use the volume; they then restart with an empty one. See `given_up` for
-    /// what happens to the data.
+    /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with
+    /// an empty volume. See `given_up` for what happens to the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
         if self.volume(name).is_none() {
             return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));

@@ -1,4 +1,4 @@
-//! Cron expressions, as crontab(5) has them: minute, hour, day of the month, month, day of the week.
+//! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the week.
 
 use crate::model::units::civil;
 use alloc::{format, string::String, vec::Vec};
@@ -22,7 +22,7 @@ pub struct Cron {
 
 impl Cron {
     /// # Errors
-    /// The wrong part, as text for people.
+    /// The expression is invalid. The message for the user names the wrong part.
     pub fn parse(text: &str) -> Result<Cron, String> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {

@@ -1,8 +1,8 @@
 //! When a service with a schedule runs: the times of a cron expression, in a time zone.
 //!
-//! The clock's changes in spring and autumn do not lose or repeat a run. If the clock is set forward past a scheduled time, the run begins
-//! when the clock changes. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*` means "each hour"
-//! and not a time of day, so it follows the real hours. Debian's cron does the same.
+//! Daylight saving time changes do not lose or repeat a run. If the clock is set forward past a scheduled time, the run begins when the
+//! clock changes. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*` means "each hour" and not a
+//! time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
 
 mod cron;
 mod zone;
@@ -35,8 +35,8 @@ pub struct Schedule {
     pub overlap: bool,
 }
 
-/// A time zone by its name, and the rule for its clocks when the service was declared. With the rule in the state, each leader computes the
-/// same times, although its machine may have other time zone data or none.
+/// A time zone by its name, and the zone's rule for UTC offsets at the time when the service was declared. With the rule in the state, each
+/// leader computes the same times, even if its machine has other time zone data or none.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DeclaredZone {
     #[n(0)]
@@ -55,7 +55,7 @@ impl fmt::Display for Schedule {
 
 impl Schedule {
     /// # Errors
-    /// Which part of the schedule is wrong, as text for people.
+    /// Which part of the schedule is wrong, as text for the user.
     pub fn check(&self) -> Result<(), String> {
         let times = self.times()?;
         match times.after(0) {
@@ -119,7 +119,8 @@ const PAST_MAX: usize = 60;
 /// What the state knows about the runs of a service with a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Runs {
-    /// The next time. It stays until a run for it begins or is left out, so it may have passed. `None`: the leader has to compute it.
+    /// The time of the next run. It changes only when that run begins or is skipped, so it may be in the past. `None`: the leader has to
+    /// compute it.
     #[n(0)]
     pub next_ms: Option<u64>,
     /// Oldest first.
@@ -186,7 +187,7 @@ impl Runs {
         }
     }
 
-    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for people.
+    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for the user.
     pub fn failure(&self) -> Option<String> {
         let (due_ms, end) = self.newest.iter().rev().find_map(|run| Some((run.due_ms, run.ended.as_ref()?)))?;
         end.failure.as_ref().map(|why| format!("the run of {} failed: {why}", utc(due_ms)))

@@ -1,5 +1,5 @@
 //! How far the clocks of a time zone are ahead of UTC, by the rule that POSIX defines for the variable `TZ`, like
-//! `CET-1CEST,M3.5.0,M10.5.0/3`. The time zone files of each system (RFC 9636) end with such a rule, which applies to the future.
+//! `CET-1CEST,M3.5.0,M10.5.0/3`. Each time zone file (RFC 9636) ends with such a rule, which describes the zone's future offsets.
 
 use crate::model::units::{civil, day_of};
 use alloc::{format, string::String};

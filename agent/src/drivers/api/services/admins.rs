@@ -1,4 +1,5 @@
-//! Issues certificates to administrators: the key is first added to the replicated list, then this node signs.
+//! Issues certificates to administrators. The administrator's key is first added to the replicated list of administrators. Then this node
+//! signs the certificate.
 
 use crate::{
     drivers::{
@@ -16,12 +17,12 @@ use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire, wr
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
-/// How long to wait until this node has applied the leader's decision. After that the certificate is returned anyway.
+/// How long to wait until this node has applied the log entry that adds the key. After this time, the certificate is returned anyway.
 const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
 impl Api {
-    /// The administrator's name and certificate (DER).
+    /// Issues a certificate. Returns the administrator's name and the certificate (DER).
     ///
     /// # Errors
     /// The caller is not allowed to issue certificates, the request is invalid, or the cluster cannot commit the entry.
@@ -30,8 +31,8 @@ impl Api {
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
         let deploys = asked.deploy.as_deref().map(projects::named).transpose()?;
-        // Just after its start, this node does not know yet whether the cluster keeps a list of administrators. If it signed then, the key
-        // might not be on the list, and no node would accept the certificate.
+        // Just after its start, this node does not know yet whether the cluster keeps a list of administrators. If the node signed now, it
+        // would not add the key to the list, and no node might accept the certificate.
         if !self.authorizer.has_learned() {
             return Err(refuse("unavailable", "this node has only just started: it does not know the administrators yet"));
         }
@@ -40,7 +41,8 @@ impl Api {
             None if deploys.is_some() => {
                 return Err(refuse("too_old", "finish the upgrade first with `disco upgrade --finish`"));
             }
-            // The cluster keeps no list as long as some members run an earlier release, which cannot read the log entries for it.
+            // While some members run an earlier release, the cluster keeps no list, because those members cannot read the list's log
+            // entries.
             None => (String::new(), wall_ms()),
         };
         let signed = match deploys {

@@ -1,4 +1,5 @@
-//! The `Disco` service, for people. Most methods accept only administrators and managers. Some also accept deploy certificates.
+//! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only administrators and managers. Some also accept deploy
+//! certificates, which allow applying a single project.
 
 use crate::drivers::api::{
     Api,

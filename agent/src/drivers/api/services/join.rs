@@ -1,9 +1,10 @@
-//! The `Join` service. It requires no client certificate, unlike the other gRPC services. So `throttle` limits how much work its callers
-//! can cause.
+//! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because any client can call it, the module
+//! `throttle` limits how much work the callers can cause.
 //!
-//! The joining node proves that it holds a token: it signs the TLS session of its connection to this manager.
+//! The joining node proves that it holds a join token by signing, with that token, the TLS session of its connection to this manager.
 //!
-//! The token is checked before any limit that all callers share. So callers with guessed tokens cannot block a node with a valid one.
+//! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
+//! tokens cannot block a node that has a valid token.
 
 use crate::{
     drivers::{
@@ -50,7 +51,8 @@ impl Join for JoinService {
         let request = request.into_inner();
         let _refusal = match self.0.is_invited(&request, &session).await {
             true => {
-                // The caller has a valid token: mark its connection, so that the server does not close it in favour of unknown callers.
+                // The caller has a valid token. Mark its connection as trusted, so that the server does not close the connection to make
+                // room for unknown callers.
                 if let Some(standing) = standing {
                     standing.set(true);
                 }
@@ -65,7 +67,8 @@ impl Join for JoinService {
             Ok(Reply::Join(reply)) => Ok(Response::new(reply)),
             Ok(_) => Err(wrong_reply()),
             Err(refusal) => {
-                // This error is a failure of our cluster, not a wrong token: answer without the delay.
+                // Delay the refusal of a wrong token. The two codes below mean that the cluster itself has failed, so they are returned at
+                // once.
                 if !matches!(refusal.code(), Code::Unavailable | Code::ResourceExhausted) {
                     async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(pki::random_fraction())).await;
                 }
@@ -84,8 +87,8 @@ impl Api {
         matches!(answer, Answer::Written { .. })
     }
 
-    /// Parses a join request. The CSR must be signed by the key that it contains, and the node's id is derived from that
-    /// key. `session` identifies the TLS connection for which the joining node signed the request.
+    /// Parses a join request. The certificate signing request (CSR) must be signed by the key that it contains, and the node's id is
+    /// derived from that key. `session` identifies the TLS connection for which the joining node signed the request.
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
@@ -135,7 +138,7 @@ impl Api {
         Ok((token, request))
     }
 
-    /// The reply for a node that the replicated state has admitted.
+    /// Builds the reply, with a new certificate, for a node that the replicated state has admitted.
     pub fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
         let certificate = self.trust.certify(&admission).map_err(signing_error)?;
         Ok(v1::JoinReply {

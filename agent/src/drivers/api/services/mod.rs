@@ -1,4 +1,4 @@
-//! The gRPC services that callers see: one for people, one for nodes, and one for joining.
+//! The daemon's gRPC services: `disco` serves users, `peer` serves other nodes, and `join` serves nodes that want to join.
 
 mod admins;
 pub mod disco;

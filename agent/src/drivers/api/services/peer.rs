@@ -1,9 +1,9 @@
 //! The service that nodes call on each other.
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft messages, snapshots, membership changes
-//! and forwarded requests. The answer to each report contains the managers and their keys. A node without Raft data accepts only these
-//! managers. So it cannot become a Raft member until its first report is answered. That takes about a second, because a node reports once a
-//! second.
+//! and forwarded requests. The answer to each report contains the managers and their keys. A node that has no Raft data yet knows the
+//! managers only from these answers, and it accepts manager requests only from managers that it knows. So a new node cannot become a Raft
+//! member until its first report is answered. This takes about a second, because a node reports once a second.
 
 use crate::{
     drivers::{
@@ -87,7 +87,8 @@ impl Peer for PeerService {
     async fn report(&self, request: Request<v1::ReportRequest>) -> Result<Response<v1::ReportReply>, Status> {
         let from = match self.0.authorizer.node(&request) {
             Ok(from) => from,
-            // If this node is no longer a manager, its list of nodes is old. Then the leader must decide about the caller.
+            // If this node is no longer a manager, its list of nodes is outdated and may lack the caller. In that case, redirect the caller
+            // to the leader, which decides whether the caller belongs to the cluster.
             Err(refused) => {
                 let (leader, address) = self.0.authorizer.leader_for_unlisted(&request).ok_or(refused)?;
                 return Ok(ask_leader(leader, address));
@@ -117,8 +118,9 @@ impl Peer for PeerService {
 
     async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
-        // Allow callbacks only for a node that the leader cannot call. Otherwise an attacker with a copy of a node's key could receive that
-        // node's requests at any address.
+        // With callbacks, the leader asks a node to connect to it instead of connecting to the node. Allow this only for a node that the
+        // leader cannot reach. Otherwise an attacker with a copy of a node's key could connect from any address and receive the requests
+        // that are meant for that node.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
         if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
             return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));
@@ -231,9 +233,9 @@ impl Peer for PeerService {
 }
 
 impl PeerService {
-    /// The next message on a manager's stream. The list of managers may change while the stream is open. So this authorizes the sender
-    /// again and again, and ends the stream of a removed node even if that node sends nothing. `silence_max`: how long the sender may be
-    /// silent.
+    /// Returns the next message of a manager's stream. The list of managers may change while the stream is open, so this function
+    /// authorizes the sender again after each message and every `CHECK_INTERVAL`. The stream of a removed node therefore ends even if that
+    /// node sends nothing. `silence_max` is the longest time that the sender may send nothing.
     async fn next<T>(
         &self,
         stream: &mut Streaming<T>,
@@ -275,14 +277,15 @@ impl PeerService {
     }
 }
 
-/// The data about the caller, to authorize the caller again while the stream is open. All messages share one timer: a new timer for each
-/// message would wake the reactor as often as the messages do.
+/// Holds what is needed to authorize the caller again while its stream is open. All messages share one timer, because creating a timer for
+/// each message would wake the async reactor once per message.
 struct Caller {
     request: Request<()>,
     check_timer: async_io::Timer,
 }
 
-/// The answer of a node that does not lead. The reporting node sends its next report to this leader.
+/// Builds the answer to a report when this node is not the leader. The answer names the leader, so that the reporting node sends its next
+/// report there.
 fn ask_leader(leader: NodeId, address: String) -> Response<v1::ReportReply> {
     Response::new(to_proto::report_reply(leader, address, vec![], vec![], &Orders::default(), &Authorities::default(), None))
 }

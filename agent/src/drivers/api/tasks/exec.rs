@@ -25,7 +25,7 @@ use tonic::{Code, Status, Streaming};
 
 pub type Outputs = Replies<v1::ExecOutput>;
 
-/// Serves a person's request. The task may run on any node.
+/// Serves a user's request. The task may run on any node.
 ///
 /// # Errors
 /// No such task runs, its node cannot be reached, or the program cannot run.
@@ -42,7 +42,8 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
     Ok(Box::pin(outputs.map_err(|status| explain(unreachable, status))?))
 }
 
-/// Runs a program without input in a task of this node or another one. The program ends when the future is dropped.
+/// Runs a program in a task, with empty standard input, and waits until the program exits. The task may run on any node. The program ends
+/// when the future is dropped.
 ///
 /// # Errors
 /// The program cannot run, or has failed. If it has failed, the message includes the end of its standard error output.
@@ -84,7 +85,7 @@ pub struct Found {
     pub unreachable: Option<String>,
 }
 
-/// The error to return if a call to the task's node has failed. `unreachable`: as in [`Found`].
+/// Chooses the error to return after a call to the task's node has failed. `unreachable` is the field of [`Found`].
 pub fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
@@ -112,7 +113,8 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<v1::ExecStart,
     }
 }
 
-/// `wanted` names a task or a service. For a service, this chooses its first running task, if possible a healthy one.
+/// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task, and
+/// prefers healthy tasks.
 pub async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));
@@ -158,10 +160,10 @@ async fn run(
                 return;
             }
         }
-        // The person has closed the connection, so end the program.
+        // The user has closed the connection, so end the program.
         writer.end();
     });
-    // The stream owns the async task `inputs`: dropping the stream cancels the task.
+    // The stream owns the async task `inputs`, so dropping the stream cancels `inputs`.
     Ok(Box::pin(stream::unfold((beside, inputs), |(beside, inputs)| async move {
         let output = match beside.read().await {
             Ok(Some(ExecOutput::Out(data))) => Ok(Out::Out(data)),

@@ -1,8 +1,8 @@
-//! Log lines of a service's tasks: those of this node, and those of all nodes merged by time.
+//! Streams the log lines of a service's tasks, either from this node alone or from all nodes, merged by time.
 //!
 //! To merge, we compare the next line of each node, and return the oldest. A node without new lines must not block the others. So if a node
-//! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, a line in the
-//! output says so: the other nodes' lines are still useful.
+//! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, the merge adds a
+//! line about that failure to the output and continues, because the other nodes' lines are still useful.
 
 use super::requests;
 use crate::{
@@ -38,7 +38,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How many lines of one node may wait for the merge.
 const AHEAD: usize = 16;
 
-/// This node's own lines.
+/// Returns the log lines of the tasks on this node.
 ///
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
@@ -75,7 +75,7 @@ pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, St
 /// A log reader that works on a helper thread, and the lines it has read ahead.
 struct Reading {
     logs: Arc<Logs>,
-    /// `None` while the helper thread uses it, and after a read failed.
+    /// `None` while the helper thread uses the reader, and after a read failed.
     reader: Option<Reader>,
     read: VecDeque<Line>,
     follower: Follower,
@@ -223,7 +223,7 @@ struct Source {
     head: Option<v1::LogLine>,
     /// This node sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
     silent: bool,
-    /// Dropping the source cancels this task.
+    /// The async task that fills `lines`. Dropping the source cancels it.
     _carrier: Option<smol::Task<()>>,
 }
 
@@ -232,7 +232,8 @@ impl Sources {
         self.0.push(Source { lines, head: None, silent: false, _carrier: carrier });
     }
 
-    /// The earliest line of all nodes. `None`: every source has ended and `follow` is false. Dropping the future loses no line.
+    /// Returns the earliest line of all nodes. Returns `None` if every source has ended and `follow` is false. Dropping the future loses no
+    /// line.
     async fn next(&mut self, follow: bool) -> Option<v1::LogLine> {
         loop {
             self.0.retain_mut(Source::take_in);
@@ -249,8 +250,8 @@ impl Sources {
         }
     }
 
-    /// Waits until one of the sources without a pending line gets one. If `others_wait` is set, gives up after `SILENCE` and marks those
-    /// sources as silent.
+    /// Waits until one of the sources without a pending line gets one. `others_wait` means that lines of other sources are ready. In that
+    /// case, waits at most `SILENCE`, and after this timeout marks the sources without a line as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -277,7 +278,7 @@ impl Sources {
 }
 
 impl Source {
-    /// Takes the next line, if there is one. `false`: the stream has ended.
+    /// Moves the next line into `head`, if `head` is empty and a line has arrived. Returns `false` if the stream has ended.
     fn take_in(&mut self) -> bool {
         if self.head.is_none() {
             match self.lines.try_recv() {

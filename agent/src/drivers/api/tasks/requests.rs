@@ -1,4 +1,4 @@
-//! The newest requests of a public service's visitors on this node, for `disco logs --requests`.
+//! Serves `disco logs --requests`: streams the most recent HTTP requests that visitors sent to a public service through this node.
 
 use crate::{
     drivers::{
@@ -15,7 +15,7 @@ use std::{collections::VecDeque, sync::Arc};
 use tonic::Status;
 
 /// # Errors
-/// `invalid`: the task has no number.
+/// `invalid`: the task name in the request does not end with a task number.
 pub fn here(api: &Arc<Api>, request: &v1::LogsRequest, follower: Follower) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
     // A task is called `web.3` or `3`.
     let number = |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);

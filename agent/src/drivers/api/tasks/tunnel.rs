@@ -1,4 +1,4 @@
-//! `disco forward`: carries a connection from a person's machine to a port of a task.
+//! `disco forward`: carries a connection from the user's machine to a port of a task.
 
 use super::{
     exec::{Found, explain, find},
@@ -26,7 +26,7 @@ pub type Pieces = Replies<v1::TunnelPiece>;
 /// Bytes in one message.
 const PIECE: usize = 16 * 1024;
 
-/// Serves a person's request. The task may run on any node.
+/// Serves a user's request. The task may run on any node.
 ///
 /// # Errors
 /// No such task runs, its node cannot be reached, or it does not accept the connection.
@@ -66,7 +66,7 @@ fn place(api: &Api) -> Result<SemaphoreGuardArc, Status> {
 /// The part of a connection that reads from the task.
 struct Reading {
     task: Arc<Async<TcpStream>>,
-    /// Ends when the person's side of the connection is gone.
+    /// The async task that writes the user's data to the connection. It ends when the user's side of the connection is closed.
     writing: smol::Task<()>,
     has_ended: bool,
     _place: SemaphoreGuardArc,
@@ -96,7 +96,7 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
     let reading = Reading { task, writing, has_ended: false, _place: place };
     Ok(Box::pin(stream::unfold(reading, |mut reading| async move {
         if reading.has_ended {
-            // The person's side may still send data. The end of this stream would cancel `writing`, so wait for it.
+            // The user may still send data. Ending this stream would cancel `writing`, so wait until `writing` has finished.
             (&mut reading.writing).await;
             return None;
         }

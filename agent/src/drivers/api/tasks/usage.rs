@@ -1,4 +1,5 @@
-//! How much memory and processor time each node and each task uses, and how many connections each link has.
+//! Reports how much memory and processor time each node and each task uses. Also reports the number of connections on each link (a link
+//! lets one service connect to another).
 
 use crate::drivers::api::Api;
 use crate::drivers::{helpers, ingress, links::LinkFacts, machine, room, runner::wire::TaskUsage, wire::refusal::refuse};

@@ -31,7 +31,7 @@ pub fn launch_error(source: Error) -> ProviderError {
                 | SubnetNotFound
                 | Unsupported
         );
-        // A new instance profile is known everywhere in AWS only after some seconds: repeat the launch.
+        // A new instance profile takes some seconds to propagate within AWS, so an error about the profile is not final.
         let young = source.to_string().contains("Instance Profile");
         (asks_wrongly && !young) || code.is_capacity()
     });
@@ -43,7 +43,7 @@ pub fn is_launch(what: &str) -> bool {
     what == LAUNCH
 }
 
-/// Why a launch was refused, and what a person can do about it. `None`: no advice is known for this error.
+/// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this error.
 pub fn remedy(error: &Error) -> Option<String> {
     use ErrorCode::{
         InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow, UnauthorizedOperation,

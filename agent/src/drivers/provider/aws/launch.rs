@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The type of the root disk. The disk is encrypted, whatever the image says, and deleted with its instance.
 const DISK_KIND: &str = "gp3";
 
-/// Equal arguments give equal requests: EC2 accepts a repeated launch only if nothing in it has changed.
+/// Builds the request. Equal arguments must give equal requests, because EC2 accepts a repeated launch only if nothing in it has changed.
 ///
 /// # Errors
 /// A parameter is missing or invalid.

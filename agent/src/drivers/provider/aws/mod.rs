@@ -1,9 +1,10 @@
 //! The `aws` provider: an instance is an EC2 machine, which we recognize by its tags.
 //!
-//! A launch is one RunInstances call with the operation as client token: if the call is repeated, EC2 answers with the same
-//! instance. Before the call we look for the instance by its tag, so that an operation whose instance has ended is not
-//! launched again. We trust only tags in our own namespace, and never touch anything without such tags. Credentials come from
-//! the places where Amazon's own tools look for them, never from the configuration.
+//! Each launch has a unique id, called its operation. A launch is one RunInstances call with the operation as its client token (EC2's
+//! idempotency key). So if the call is repeated, EC2 answers with the same instance. Before the call, we search for an instance that is
+//! tagged with the operation. If that instance has already been terminated, we do not launch it again. We trust only tags in our own
+//! namespace, and never touch anything without such tags. Credentials come from the places where Amazon's own tools look for them, never
+//! from the configuration.
 
 mod error;
 mod launch;
@@ -141,7 +142,7 @@ impl AwsProvider {
         }
     }
 
-    /// Why an instance of ours ended, in EC2's words; `None` if it has not ended, or EC2 does not show it.
+    /// Returns EC2's reason for the termination of one of our instances, or `None` if it has not ended, or EC2 does not show it.
     pub fn why_ended(&self, id: &str) -> Result<Option<String>, ProviderError> {
         match self.instance_of_cluster(id) {
             Ok(found) if found.state.is_gone() => Ok(Some(found.state_reason.unwrap_or_else(|| "EC2 does not say why".into()))),
@@ -150,7 +151,8 @@ impl AwsProvider {
         }
     }
 
-    /// `None` if EC2 does not answer: the next call asks again.
+    /// Returns the memory of an instance type in bytes, and caches it. Returns `None` if EC2 does not answer, in which case the next call
+    /// asks again.
     fn memory_of(&self, kind: &str) -> Option<u64> {
         let mut known = self.memory_by_type.as_ref()?.lock().expect("no code that holds this lock can panic");
         if let Some(bytes) = known.get(kind) {

@@ -1,8 +1,8 @@
-//! The script that a launched machine runs at its first start. It installs the node, so a person need not log in to the machine.
+//! The script that a launched machine runs at its first start. It installs the node, so the user need not log in to the machine.
 //!
-//! It is a shell script, which cloud-init runs once, as root. Any process of the machine may read it, so its contents are
-//! harmless: seeds, the CA's certificate, and a token that works only for this machine. The machine gets the program from a
-//! node, and checks its digest.
+//! It is a shell script, which cloud-init runs once, as root. Any process on the machine can read the script, so it contains nothing
+//! sensitive. It has only the addresses of existing nodes (seeds), the CA's certificate, and a join token that works only for this machine.
+//! The machine gets the program from a node, and checks its digest.
 
 use super::{super::ProviderError, parameter};
 use crate::{
@@ -102,8 +102,8 @@ mod tests {
         let script = user_data(ClusterId(7), &request()).expect("the request is complete");
         assert!(script.len() < USER_DATA_BYTES_MAX, "{} bytes", script.len());
         assert!(script.starts_with("#!/bin/sh\n"), "cloud-init recognizes a script by its first line");
-        // The server that sends the program gets this header. So the header must not contain the whole token, with which the server could
-        // let another machine join.
+        // The server that provides the program receives this header. The header must not contain the token's secret, because a malicious
+        // server could use the secret to join another machine to the cluster.
         let shown = script.lines().find(|line| line.starts_with("Authorization: ")).expect("curl sends a pass");
         assert!(shown.contains("DISCOFETCH1-l0.2a-") && !shown.contains("hidden") && !shown.contains("@"), "{shown}");
         assert!(!script.contains("@CA@") && !script.contains("@SETUP@"), "{script}");

@@ -45,7 +45,7 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What a container has if its declaration says nothing. This is Docker's list without MKNOD, which programs hardly need.
+/// What a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which programs hardly need.
 const USUAL: [&str; 13] = [
     "CHOWN",
     "DAC_OVERRIDE",

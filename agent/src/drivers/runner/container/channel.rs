@@ -1,8 +1,9 @@
 //! The messages from the runner to `discod __container`: four bytes with the length, then the message.
 //!
-//! The runner sends one [`Errand`]. If the container is new, it then sends one byte as soon as the task's record is on the disk and its
-//! links are open. The child answers only if something fails, with text for people. When it becomes the image's program, its end of the
-//! connection closes.
+//! `discod __container` is the runner's child process that builds or enters a container. The runner sends it one [`Errand`]. For a new
+//! container, the runner later sends one more byte, which lets the program start. It sends this byte when the task's record is on the disk
+//! and the task's links to other services are open. The child answers only if something fails, with an error message for the user. On
+//! success, the child executes the image's program, which closes the child's end of the connection.
 
 use super::plan::{Plan, Process};
 use crate::model::codec;
@@ -18,18 +19,18 @@ use std::{
 
 /// A longer answer is cut off.
 const ANSWER_BYTES_MAX: u64 = 4096;
-/// How long the child may take.
+/// How long the runner waits for the child's answer.
 const PATIENCE: Duration = Duration::from_secs(3);
-/// A plan has at most the size of a declaration and an image's configuration.
+/// The size limit of a message. The largest message is a plan, which is no larger than a service declaration plus an image's configuration.
 const ERRAND_BYTES_MAX: usize = 1 << 20;
 
 /// What the child has to do.
 #[derive(Debug, Encode, Decode)]
 pub enum Errand {
-    /// Build the container around itself, and become its program.
+    /// Build the container from the inside, and then execute the container's program.
     #[n(0)]
     Build(#[n(0)] Box<Plan>),
-    /// Enter the container of the process `first`, and become a program there.
+    /// Enter the container of the process `first`, and execute a program there.
     #[n(1)]
     Enter {
         #[n(0)]
@@ -107,7 +108,8 @@ pub async fn answer(from: UnixStream) -> Result<(), String> {
     let mut text = Vec::new();
     if let Ok(from) = Async::new(from) {
         let read = async {
-            // If the child ends before it has read everything, the connection ends with an error. Only the text matters, not this error.
+            // If the child exits before it has read everything that we sent, this read ends with an error. Ignore that error, because only
+            // the received text matters.
             let _ = (&from).take(ANSWER_BYTES_MAX).read_to_end(&mut text).await;
         };
         let late = async {

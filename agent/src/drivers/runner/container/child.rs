@@ -1,7 +1,7 @@
-//! `discod __container`: a child of the runner that becomes a program in a container.
+//! `discod __container`: a child of the runner that sets up a container and then executes a program in it.
 //!
-//! It begins in new namespaces and builds the container around itself, or it enters a container that exists. It has only one thread.
-//! For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
+//! The child either starts in new namespaces and builds the container from the inside, or enters an existing container. It has only one
+//! thread. For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel::{self, Errand},
@@ -42,7 +42,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         eprintln!("error: only `discod runner` can use this command");
         return ExitCode::from(2);
     };
-    // Otherwise `ps` would show the number of a descriptor as the name.
+    // This process was executed through a file descriptor, so by default `ps` would show that descriptor's number as the process name.
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
@@ -54,15 +54,17 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done;
-    // The runner listens only for a few seconds. After that, write to the standard error, which is the task's log.
+    // The runner waits for an error message only for a few seconds. If it has stopped waiting, write to the standard error, which goes to
+    // the task's log.
     if (&control).write_all(why.as_bytes()).is_err() {
         eprintln!("disco: {why}");
     }
     ExitCode::from(127)
 }
 
-/// Enters the container and forks. On success, only the child returns; the parent, which is the process that the runner knows, waits for
-/// it. Without the rights of root, a process must be in the container's user namespace before it may enter the other namespaces.
+/// Enters the container and forks. On success, this function returns only in the forked process. The original process, which the runner
+/// tracks, waits until the forked process exits. Without the rights of root, a process must be in the container's user namespace before it
+/// may enter the other namespaces.
 fn enter_as_user(first: u32) -> Result<(), String> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
     // Inside the container, its first process has the number 1, but this process still uses the numbers of the node.

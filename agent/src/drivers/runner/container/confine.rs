@@ -29,7 +29,8 @@ use std::{
 /// A longer /etc/passwd or /etc/group is not read.
 const USERS_BYTES_MAX: u64 = 1 << 20;
 
-/// No process has this number (proc(5), pid_max). With it, the init process waits for no program, and only reaps orphaned processes.
+/// No process has this number (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
+/// only reaps orphaned processes.
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
@@ -66,7 +67,7 @@ fn confine(process: &Process) -> Result<Who, String> {
     chdir(&*process.cwd).map_err(cannot(format!("enter {}", process.cwd)))?;
     let (uid, gid) = (Uid::from_raw(who.uid), Gid::from_raw(who.gid));
     if isatty(io::stdin()) {
-        // Programs open their terminal again by its name.
+        // Make the user the terminal's owner, because some programs reopen their terminal by its path.
         let _ = fchown(io::stdin(), Some(uid), None);
     }
     let groups: Vec<Gid> = who.groups.iter().map(|group| Gid::from_raw(*group)).collect();
@@ -94,7 +95,8 @@ fn set_limits(process: &Process) -> Result<(), String> {
     Ok(())
 }
 
-/// At execve(2), root gets what the bounding set has, and every other user gets nothing.
+/// Removes all capabilities except `kept` from the bounding set. This is sufficient because after execve(2), root has exactly the
+/// capabilities of the bounding set, and every other user has none.
 fn drop_capabilities(kept: u64) -> Result<(), Errno> {
     for number in 0..u64::BITS {
         let one = CapabilitySet::from_bits_retain(1 << number);

@@ -1,4 +1,4 @@
-//! Hides files from a container by putting something empty over them.
+//! Hides files from a container by mounting an empty file system or /dev/null over them.
 
 use super::trouble::cannot;
 use rustix::mount::{MountFlags, mount, mount_bind};

@@ -1,7 +1,7 @@
 //! The device files of a container.
 //!
-//! They are the node's own, attached one by one. All other mounts are `nodev`, so a program can use no device that is not attached here,
-//! whatever device files it makes.
+//! Each device file is a bind mount of the node's device file. All other mounts of the container have the option `nodev`. So a program can
+//! use only the devices that this module attaches, even if it creates device files of its own.
 
 use super::{mounts::make_place, plan::Root, trouble::cannot};
 use rustix::{

@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-/// The name of the tables of a task.
+/// The name of a task's nftables tables.
 pub fn table_of(task: &TaskFile) -> String {
     format!("disco-{}-{}", task.node, task.number().0)
 }
@@ -16,7 +16,7 @@ pub fn table_of(task: &TaskFile) -> String {
 /// Cleans up after a task whose processes have all ended. `folder`: the folder with its record. Does nothing if the task is not a
 /// container, or was already cleaned up.
 pub fn clean(folder: &Path, task: &mut TaskFile) {
-    // Forget the number of the interface: another container may get it next.
+    // Remove the interface's number from the task's record, because another container may get that number next.
     if let Some(network) = task.network.take() {
         let name = table_of(task);
         tables::remove(&name, network.link);
@@ -29,7 +29,7 @@ pub fn clean(folder: &Path, task: &mut TaskFile) {
 
 /// Removes the writable layer, and the copies of files.
 pub fn remove_files(folder: &Path) {
-    // overlayfs makes this folder without any rights, and then only root can enter it.
+    // overlayfs creates this folder with mode 000, so a user other than root must change the mode before deleting the folder.
     let _ = fs::set_permissions(folder.join("work/work"), Permissions::from_mode(0o700));
     for name in ["upper", "work", "root", COPIES] {
         if let Err(error) = user_namespace::delete(&folder.join(name)) {

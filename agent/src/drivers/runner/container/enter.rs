@@ -37,7 +37,8 @@ use std::{
 /// The container has ended, or has no terminals.
 pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     let root = File::open(format!("/proc/{}/root", task.pid))?;
-    // The container's root could replace a part of this path by a link to a file of the node.
+    // Resolve the path inside the container only. Otherwise the container's root user could replace a part of the path with a symbolic link
+    // to a file of the node.
     let resolve = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
     let flags = OFlags::RDWR | OFlags::NOCTTY | OFlags::CLOEXEC;
     let ours = openat2(&root, "dev/pts/ptmx", flags, Mode::empty(), resolve)?;
@@ -46,8 +47,8 @@ pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
     Ok((ours, theirs))
 }
 
-/// Starts a program with the user, the folder, the environment and the rights that the container's own program began with. Returns its
-/// process id.
+/// Starts an additional program in a container. The program gets the same user, working directory, environment and capabilities that the
+/// container's main program started with. Returns its process id.
 pub fn start_beside(
     node: &NodeInfo,
     task: &TaskFile,
@@ -70,7 +71,8 @@ pub fn start_beside(
     let child = thread::scope(|scope| {
         let fork = || {
             if !container.host_pids && !is_rootless {
-                // This changes only the namespace of this thread's children. So the program is a direct child of the runner.
+                // Entering a PID namespace affects only the future children of this temporary thread. So the program runs in the
+                // container's PID namespace, but is still a direct child of the runner.
                 move_into_thread_name_spaces(first.as_fd(), ThreadNameSpaceType::PROCESS_ID).map_err(cannot("enter the container"))?;
             }
             stage::fork(&program, stdio, group, false)

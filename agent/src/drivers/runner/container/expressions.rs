@@ -1,6 +1,7 @@
 //! Rules of nftables in the form in which the kernel takes them: linux/netfilter/nf_tables.h.
 //!
-//! A rule is a list of expressions. Most load a value into register 1 or compare it. The first comparison that fails ends the rule.
+//! A rule is a list of expressions. Most expressions load a value into register 1 or compare it. The first comparison that fails ends the
+//! rule.
 
 use super::netlink::{Attributes, CREATE, Message, ask_together, list};
 use rustix::net::netlink::NETFILTER;
@@ -13,7 +14,7 @@ use std::{
 pub const IPV4: u8 = 2;
 pub const IPV6: u8 = 10;
 pub const DEVICES: u8 = 5;
-/// Where a chain gets its packets.
+/// Hooks: the points in the kernel's packet path at which a chain can be attached.
 pub const PREROUTING: u32 = 0;
 pub const FORWARD: u32 = 2;
 pub const OUTPUT: u32 = 3;
@@ -73,14 +74,14 @@ pub fn set_of_ports(table: &str, name: &str) -> Message {
     message(NEW_SET, CREATE, IPV4, |set| set.text(1, table).text(2, name).number(3, 0).number(4, 0).number(5, KEY_BYTES).number(10, 1))
 }
 
-/// Replaces the elements of such a set.
+/// Replaces the elements of a set that [`set_of_ports`] has created.
 pub fn replace_ports(table: &str, name: &str, ports: &[SocketAddrV4]) -> Vec<Message> {
     let element = |port: &SocketAddrV4| {
         let key = [&port.ip().octets()[..], &port.port().to_be_bytes(), &[0, 0]].concat();
         Attributes::default().nest(1, Attributes::default().with(1, &key))
     };
     let elements = ports.iter().fold(Attributes::default(), |all, port| all.nest(1, element(port)));
-    // Without elements, this removes all.
+    // A delete message that names no elements empties the set.
     let mut changes = vec![message(DELETE_ELEMENTS, 0, IPV4, |list| list.text(1, table).text(2, name))];
     if !ports.is_empty() {
         changes.push(message(NEW_ELEMENTS, CREATE, IPV4, |list| list.text(1, table).text(2, name).nest(3, elements)));
@@ -107,7 +108,7 @@ pub fn only_rule(family: u8, table: &str, chain: &str, rule: Rule) -> [Message; 
     ]
 }
 
-/// All chains of this machine. Each begins with its family and three other bytes, then come its attributes.
+/// All chains of this machine. Each chain consists of its family (one byte), three other bytes, and its attributes.
 ///
 /// # Errors
 /// As netlink(7).
@@ -123,7 +124,7 @@ pub fn all_rules(family: u8, table: &str, chain: &str) -> io::Result<Vec<Vec<u8>
     list(NETFILTER, message(GET_RULE, 0, family, |all| all.text(1, table).text(2, chain)))
 }
 
-/// A chain with its rules. `device`: for the family `DEVICES`.
+/// A chain with its rules. `device` is the interface to attach the chain to, and is used only with the family `DEVICES`.
 #[expect(clippy::too_many_arguments, reason = "the calls read like the lines of a table")]
 pub fn chain(
     family: u8,
@@ -179,7 +180,7 @@ impl Rule {
         self.about_packet(6)
     }
 
-    /// `base` 1: the header of IPv4 or IPv6; 2: that of TCP or UDP.
+    /// Loads bytes from the packet. `base` is 1 for the IPv4 or IPv6 header, and 2 for the TCP or UDP header.
     fn bytes(self, base: u32, offset: u32, length: u32) -> Rule {
         self.add("payload", Attributes::default().number(1, FIRST).number(2, base).number(3, offset).number(4, length))
     }
@@ -217,7 +218,7 @@ impl Rule {
 
     // ---- comparisons
 
-    /// Compares what `destination_and_port` has loaded.
+    /// Matches if the set contains the value that `destination_and_port` has loaded.
     pub fn among(self, set: &str) -> Rule {
         self.add("lookup", Attributes::default().text(1, set).number(2, PARTS[0]))
     }
@@ -236,12 +237,13 @@ impl Rule {
         self.compare(false, value)
     }
 
-    /// Compares as many bytes as iptables does, so that iptables can show this rule.
+    /// Matches an interface name. It compares only the name and its terminating zero, as iptables does, so that iptables can display this
+    /// rule.
     pub fn equals_interface(self, name: &str) -> Rule {
         self.compare(false, &[name.as_bytes(), &[0]].concat())
     }
 
-    /// The kernel compares all 16 bytes of a name.
+    /// Matches an interface name, padded with zeros to its full 16 bytes.
     pub fn equals_name(self, name: &str) -> Rule {
         self.compare(false, &padded(name))
     }
@@ -255,7 +257,7 @@ impl Rule {
         self.about_packet(16).is(&[protocol])
     }
 
-    /// The packet has the kind of addresses that this rule reads.
+    /// Matches if the packet's protocol (IPv4 or IPv6) is the family of this rule.
     pub fn of_family(self) -> Rule {
         let protocol = if self.is_ipv6 { [0x86, 0xdd] } else { [8, 0] };
         self.about_packet(1).is(&protocol)
@@ -308,7 +310,7 @@ impl Rule {
         self.add("immediate", Attributes::default().number(1, VERDICT).nest(2, verdict))
     }
 
-    /// The packets get the address of the interface through which they leave, and the answers come back.
+    /// Source NAT: replaces the packet's source address with the address of the outgoing interface. The kernel translates replies back.
     pub fn masquerade(self) -> Rule {
         self.add("masq", Attributes::default())
     }

@@ -7,9 +7,10 @@ use super::{
 };
 use std::{fs, io::ErrorKind, net::IpAddr};
 
-/// systemd-resolved writes the name servers that it asks to this file. /etc/resolv.conf then names only systemd-resolved itself.
+/// This file lists the upstream name servers of systemd-resolved. On a machine with systemd-resolved, /etc/resolv.conf names only a
+/// loopback address, which a container cannot reach.
 const UPSTREAM: &str = "/run/systemd/resolve/resolv.conf";
-/// Docker uses these too if the node has only name servers that a container cannot reach.
+/// Public name servers, used if a container can reach none of the node's name servers. Docker has the same fallback.
 const PUBLIC: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 const PUBLIC_6: [&str; 2] = ["2001:4860:4860::8888", "2001:4860:4860::8844"];
 
@@ -31,7 +32,8 @@ impl Texts {
                 (own_hosts(IpAddr::from(*address), &root.host_name), resolv)
             }
             Network::Relayed => {
-                // The relay asks the name server of the node, even if only the node can reach it.
+                // The relay process forwards DNS requests to the node's name server. This works even if only the node can reach that
+                // server.
                 let resolv = with_servers(&[relay::GATEWAY.to_string()], &read("/etc/resolv.conf"));
                 (own_hosts(relay::OWN.into(), &root.host_name), resolv)
             }
@@ -80,7 +82,7 @@ fn reachable(node: &str, upstream: &str, ipv6: bool) -> String {
     with_servers(&servers, node)
 }
 
-/// These name servers, and the other settings of the node.
+/// Builds a resolv.conf with these name servers and the other settings from the node's resolv.conf.
 fn with_servers(servers: &[String], node: &str) -> String {
     let others = node.lines().filter(|line| line.starts_with("search") || line.starts_with("options") || line.starts_with("domain"));
     let servers = servers.iter().map(|address| format!("nameserver {address}\n"));

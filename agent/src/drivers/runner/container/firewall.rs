@@ -1,7 +1,8 @@
 //! Lets containers through the node's firewall.
 //!
-//! Docker, ufw and firewalld refuse packets that a machine forwards. A rule in a table of our own cannot change that: a packet has to pass
-//! every table. So we add two rules to their chain, as Docker does, and remove them with the container.
+//! Docker, ufw and firewalld set up rules that drop forwarded packets, which includes the traffic of our containers. An accept rule in our
+//! own nftables table would not help, because a packet must be accepted by every table. So we add two rules to the firewall's own chain, as
+//! Docker does, and remove these rules when the container ends.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -25,7 +26,7 @@ impl Chain {
     }
 }
 
-/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for people if a
+/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for the user if a
 /// firewall may still refuse the packets.
 pub fn let_through(interface: &str, comment: &str) -> Option<String> {
     let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(|chain| chain.refuses).partition(Chain::is_known);
@@ -37,7 +38,7 @@ pub fn let_through(interface: &str, comment: &str) -> Option<String> {
             log::warn!("cannot add a rule to the chain {} of the table {}: {error}", chain.name, chain.table);
         }
     }
-    // People may have added a rule already.
+    // Give no hint for a chain that mentions `disco`, because the administrator has probably added a rule for our interfaces already.
     let names_us = |chain: &&Chain| {
         let rules = nft::all_rules(chain.family, &chain.table, &chain.name).unwrap_or_default();
         rules.iter().any(|rule| rule.windows(5).any(|part| part == b"disco"))

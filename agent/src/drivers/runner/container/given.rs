@@ -11,7 +11,7 @@ use std::{
 /// Where the files are until each is attached to its path.
 const FOLDER: &str = "/dev/.disco-files";
 
-/// Attaches the files. Every user in the container can read them, and none can change them, as with Docker's secrets. Call it after
+/// Attaches the files. Every user in the container can read them, and no user can change them, as with Docker's secrets. Call it after
 /// `pivot_root`.
 pub fn attach(files: &[GivenFile]) -> Result<(), String> {
     if files.is_empty() {
@@ -28,7 +28,7 @@ pub fn attach(files: &[GivenFile]) -> Result<(), String> {
             mount_bind(&*file, &**path).and_then(|()| mount_remount(&**path, MountFlags::BIND | MountFlags::RDONLY | PLAIN, c""));
         attached.map_err(cannot(format!("attach {path}")))?;
     }
-    // The attached files stay.
+    // The bind mounts keep the files alive after the tmpfs is unmounted.
     unmount(FOLDER, UnmountFlags::DETACH).map_err(cannot("unmount the folder for `files`"))?;
     fs::remove_dir(FOLDER).map_err(cannot("remove the folder for `files`"))
 }

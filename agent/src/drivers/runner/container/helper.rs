@@ -12,7 +12,7 @@ use std::{
     sync::{Arc, OnceLock},
 };
 
-/// The word that names this process on the command line.
+/// The hidden subcommand of `discod` that starts the helper process.
 const WORD: &std::ffi::CStr = c"__container";
 
 /// Returns the program, and the runner's end of the connection to it. `namespaces`: flags of clone(2).
@@ -20,7 +20,8 @@ pub fn program(namespaces: u32, terminal: bool) -> Result<(Program, UnixStream),
     start(if syscall::effective_uid() == 0 { mounted()? } else { copied()? }, namespaces, terminal)
 }
 
-/// As [`program`], for a process that stays beside the container, where no program of the container can see it.
+/// Like [`program`], for a helper that stays outside the container. No program in the container can see such a helper, so its executable
+/// needs no protection.
 pub fn beside() -> Result<(Program, UnixStream), String> {
     let file = File::open("/proc/self/exe").map_err(|error| format!("cannot open the program of this process: {error}"))?;
     start(Arc::new(file.into()), 0, false)
@@ -44,8 +45,9 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
     Ok((program, ours))
 }
 
-/// An ordinary user cannot mount the program's file read-only, and a container may reach this file as `/proc/PID/exe`. So the process runs
-/// a copy in memory, which exists as long as the process runs it.
+/// Returns a sealed in-memory copy of this program. A container can reach the helper's executable as `/proc/PID/exe`, and must not be able
+/// to overwrite it. Root prevents that with a read-only mount, but an ordinary user cannot, so the helper runs this copy instead. The copy
+/// is freed when the helper no longer runs it.
 fn copied() -> Result<Arc<OwnedFd>, String> {
     let copy = || -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;

@@ -1,7 +1,7 @@
 //! Finds out whether the old form of iptables (`iptables-legacy`) refuses the packets that this machine forwards.
 //!
-//! Unlike nftables, it can only replace all its rules at once, so we do not change them. The formats are those of
-//! linux/netfilter_ipv4/ip_tables.h.
+//! Unlike nftables, legacy iptables can only replace a whole table at once, so we only read its rules and never change them. The formats
+//! are those of linux/netfilter_ipv4/ip_tables.h.
 
 use crate::drivers::syscall::socket_option;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, ipproto, socket_with};
@@ -10,15 +10,16 @@ use std::{fs, io};
 const INFORMATION: i32 = 64;
 const ENTRIES: i32 = 65;
 const INFORMATION_BYTES: usize = 84;
-/// Before the rules: the table's name, the size of the rules, and four unused bytes.
+/// The size of the header that precedes the rules. The header has the table's name, the size of the rules, and four unused bytes.
 const HEADER_BYTES: usize = 40;
-/// The policy of the chain FORWARD is the verdict of its last rule.
+/// The position, in the table's information, of the offset of the last rule of the chain FORWARD. The verdict of that rule is the chain's
+/// policy.
 const POLICY_OF_FORWARD: usize = 64;
 const SIZE: usize = 80;
 
 /// Whether the chain FORWARD drops packets by default and has no exception for us: no rule of the table mentions our interfaces.
 pub fn refuses() -> bool {
-    // Look first whether the table exists: the kernel would create it when it is asked for the rules.
+    // Check first whether the table exists, because asking for its rules would make the kernel create it.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();
     tables.lines().any(|table| table == "filter") && read().is_ok_and(|(information, entries)| drops(&information, &entries) == Some(true))
 }

@@ -1,12 +1,13 @@
 //! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace.
 //!
-//! The names of a container's links stand for loopback addresses (`link_address`). A connection to such an address goes to one socket, at
-//! which `discod links` accepts it. That process asks the kernel for the address and port that the program wanted. So a link works for any
-//! port, and does not disturb a program in the container that listens on the same port.
+//! A link lets a container connect to another service by name. The name of each link resolves to a loopback address (`link_address`). The
+//! rules redirect all connections to these addresses to a single socket, on which `discod links` accepts them. That process then asks the
+//! kernel for the connection's original destination address and port. So a link works for any port, and does not conflict with a program in
+//! the container that listens on the same port.
 //!
 //! If no task behind the link listens on a port, the kernel refuses the connection. Otherwise start scripts that wait for a port, like
-//! `until nc -z db 5432`, would continue too early. The kernel does not answer at all while `discod links` is not running, or has not yet
-//! reported which ports are open. The program then tries again after a second instead of giving up.
+//! `until nc -z db 5432`, would continue too early. While `discod links` is not running, or has not yet reported which ports are open, the
+//! rules drop the connection's packets instead. TCP then retransmits after a second, so the program waits instead of failing.
 
 use super::{
     expressions::{self as nft, IPV4, Rule},
@@ -38,13 +39,14 @@ const WAITING_MAX: i32 = 256;
 /// As netlink(7).
 pub fn make() -> io::Result<()> {
     let lead = Rule::new(IPV4).transport_is(6).destination_and_port().among(OPEN).redirect((*SOCKET.ip()).into(), SOCKET.port());
-    // Without this rule, a link that is not open would reach a program of the container that listens on the same port.
+    // Drop connections to link ports that are not open. Otherwise such a connection would reach a program in the container that listens on
+    // the same port.
     let shut = to_links().drop();
     let mut changes = vec![nft::table(IPV4, TABLE), nft::set_of_ports(TABLE, OPEN)];
     changes.extend(nft::chain(IPV4, TABLE, "lead", "nat", nft::OUTPUT, -100, None, vec![lead]));
     changes.extend(nft::chain(IPV4, TABLE, "shut", "filter", nft::OUTPUT, 0, None, vec![shut]));
-    // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. Only such a
-    // reset has the sequence number 0 (RFC 9293, 3.5.2).
+    // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. The rule
+    // recognizes that reset by its sequence number 0, which no other reset has (RFC 9293, 3.5.2).
     let missing = Rule::new(IPV4).transport_is(6).source().is(&SOCKET.ip().octets()).source_port().is(&SOCKET.port().to_be_bytes());
     let missing = missing.sequence_number().is(&[0; 4]).drop();
     changes.extend(nft::chain(IPV4, TABLE, "missing", "filter", nft::OUTPUT, 0, None, vec![missing]));
@@ -96,7 +98,7 @@ pub fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
             let request = [&[family, TCP, 0, 0][..], &LISTEN.to_ne_bytes(), &[0; 48]].concat();
             netlink::list(SOCK_DIAG, Message::new(BY_FAMILY, 0, Attributes::after(&request)))
         };
-        // A kernel without IPv6 has only the first kind.
+        // Ignore an error for IPv6 (family 10), because the kernel may not support IPv6.
         let sockets = [of_family(2)?, of_family(10).unwrap_or_default()].concat();
         Ok(sockets.iter().filter_map(|socket| address_of(socket)).collect())
     })

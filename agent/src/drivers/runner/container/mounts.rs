@@ -20,7 +20,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The folder in the task's folder with copies of files that the container may change.
+/// A subfolder of the task's folder. It holds private copies of the files that the container may change.
 pub const COPIES: &str = "copies";
 
 /// A mount whose source on the node is open.
@@ -56,13 +56,13 @@ struct New {
     content: Option<OwnedFd>,
 }
 
-/// The folders that belong to a runner and its daemon. They hold keys, and sockets that give every right on the node.
+/// The folders that belong to a runner and its daemon. They hold keys, and sockets that give full control of the node.
 pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
-    // On a person's machine, this folder also has the keys of the other nodes and of the administrator.
+    // On a developer's machine, the folder `.disco` also has the keys of the other nodes and of the administrator.
     let project = folder.ancestors().find(|around| around.ends_with(".disco"));
     // The logs are in the folder with the daemon's data.
     let own = [Some(folder), logs.parent(), socket.parent(), Some(Path::new("/etc/disco")), project];
-    // A folder that does not exist yet may appear later.
+    // Keep a path even if it cannot be resolved, because the folder may be created later.
     let mut own: Vec<PathBuf> = own.into_iter().flatten().map(|path| fs::canonicalize(path).unwrap_or(path.to_owned())).collect();
     own.sort();
     own.dedup();
@@ -72,7 +72,7 @@ pub fn own_folders(folder: &Path, logs: &Path, socket: &Path) -> Vec<PathBuf> {
 /// Opens the sources of all mounts. Call it before `pivot_root`.
 pub fn open<'a>(mounts: &'a [Attached], places: &Places) -> Result<Vec<Open<'a>>, String> {
     let mut sorted: Vec<&Attached> = mounts.iter().collect();
-    // New volumes are locked. Two containers that lock them in the same order cannot wait for each other.
+    // Opening a new volume locks it. Sort the mounts, so that all containers take these locks in the same order and cannot deadlock.
     sorted.sort_by(|one, other| one.source.cmp(&other.source));
     let (mut opened, mut last) = (Vec::new(), None::<(&Source, OwnedFd)>);
     for mount in sorted {
@@ -130,7 +130,7 @@ fn of_layer(places: &Places, layer: &str, mount: &Attached) -> Result<Opened, St
 fn of_node(path: &Path, own: &[String]) -> Result<Opened, String> {
     let shown = path.display();
     if !path.exists() {
-        // Do not make folders inside those of Disco either.
+        // The missing folder will be created. First check that it would not be inside one of Disco's own folders.
         let above = path.ancestors().find(|above| above.exists()).and_then(|above| above.canonicalize().ok());
         refuse_own(&above.unwrap_or_default(), own, path)?;
         fs::create_dir_all(path).map_err(cannot(format!("make the folder {shown} on this node")))?;
@@ -176,9 +176,9 @@ pub fn attach(open: Open<'_>) -> Result<(), String> {
         return mount_bind(&**path, &**path).map_err(cannot(format!("keep {path} writable")));
     };
     make_place(Path::new(path), is_folder)?;
-    // Linux 5.12. Older kernels cannot protect the mounts below a read-only folder.
+    // This needs Linux 5.12. Older kernels cannot make the submounts of a folder read-only.
     restrict_mounts(&tree, *read_only, false).map_err(cannot(format!("protect {path}")))?;
-    // As with Docker, the image may have a link there, like /var/run.
+    // Follow a symbolic link at the target path, as Docker does. For example, /var/run is a link in many images.
     let flags = MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH | MoveMountFlags::MOVE_MOUNT_T_SYMLINKS;
     move_mount(&tree, "", CWD, &**path, flags).map_err(cannot(format!("attach {path}")))?;
     hidden.iter().try_for_each(|inside| hide(&Path::new(path).join(inside).to_string_lossy()))

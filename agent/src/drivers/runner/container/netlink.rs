@@ -3,14 +3,15 @@
 use rustix::net::{self, AddressFamily, Protocol, RecvFlags, SendFlags, SocketFlags, SocketType, netlink::SocketAddrNetlink};
 use std::io::{self, ErrorKind};
 
-/// Flags: the message is a request; the kernel must answer it; the kernel must create the object; the object must not exist yet.
+/// Flags of a message. `REQUEST` marks a request, and `ACKNOWLEDGE` asks the kernel for an answer. `CREATE` creates the object if it is
+/// missing. `NEW` creates the object, and fails if it exists.
 const REQUEST: u16 = 1;
 const ACKNOWLEDGE: u16 = 4;
 pub const CREATE: u16 = 0x400;
 pub const NEW: u16 = 0x600;
 /// An attribute that contains others.
 const NESTED: u16 = 0x8000;
-/// The type of an answer, and the size of its header.
+/// The message type of an acknowledgement or an error (`NLMSG_ERROR`).
 const ANSWER: u16 = 2;
 const HEADER_BYTES: usize = 16;
 
@@ -90,7 +91,8 @@ pub fn ask_together(protocol: Protocol, messages: &[Message]) -> io::Result<()> 
     send(Some(protocol), messages, messages.len() - 2)
 }
 
-/// `last`: the index of the only message that the kernel must answer. If it is the number of messages, the kernel must answer all.
+/// `last` is the index of the only message that the kernel must acknowledge. If `last` equals the number of messages, the kernel must
+/// acknowledge all messages.
 fn send(protocol: Option<Protocol>, messages: &[Message], last: usize) -> io::Result<()> {
     let socket = net::socket_with(AddressFamily::NETLINK, SocketType::RAW, SocketFlags::CLOEXEC, protocol)?;
     let (mut bytes, mut expected) = (Vec::new(), 0);

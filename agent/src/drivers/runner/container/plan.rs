@@ -1,6 +1,7 @@
-//! Decides everything about a container before anything happens: its program, its environment, its files and its rights.
+//! Computes the complete configuration of a container before the container is created: its program, its environment, its files and its
+//! rights.
 //!
-//! Images rely on Docker's rules for entrypoints, commands and variables, so these are the same here.
+//! Images rely on Docker's rules for entrypoints, commands and variables, so this module follows the same rules.
 
 use super::{capabilities, volumes::names_of};
 use crate::{
@@ -26,7 +27,7 @@ const SHM_BYTES: u64 = 64 << 20;
 const FILES_MAX: u64 = 1 << 19;
 /// The longest name of a host that the kernel takes.
 const HOST_NAME_BYTES_MAX: usize = 64;
-/// The values in `hosts` that stand for the node. The second one is Docker's.
+/// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
 const NODE: [&str; 2] = ["node", "host-gateway"];
 
 /// All that the first process of a container needs to know.
@@ -63,7 +64,7 @@ pub struct Root {
     pub hosts: Vec<(String, String)>,
     #[n(9)]
     pub network: Network,
-    /// The folders on the node from which the container is built, and those that it must not get.
+    /// The folders on the node from which the container is built, and the folders that it must not mount.
     #[n(10)]
     pub places: Places,
     #[n(11)]
@@ -204,7 +205,7 @@ impl Plan {
     /// `host_name`: the name of the node's machine.
     ///
     /// # Errors
-    /// The declaration or the image cannot be used. The text is for people.
+    /// The declaration or the image cannot be used. The error is a message for the user.
     pub fn new(
         image: &ImageConfig,
         order: &TaskOrder,
@@ -265,7 +266,7 @@ impl Plan {
     /// Changes the plan for a node without root, where a relay passes on the connections. The links then use addresses of the node.
     pub fn relay(&mut self, order: &TaskOrder) {
         self.root.network = Network::Relayed;
-        // The lines of the links come first.
+        // `hosts` begins with one entry for each link, in the same order.
         let links = order.spec.links.iter().flat_map(BTreeMap::keys).zip(0..);
         for ((address, _), (_, index)) in self.root.hosts.iter_mut().zip(links) {
             *address = link_address_on_node(order.number, index).to_string();
@@ -281,7 +282,7 @@ impl Plan {
 }
 
 impl Process {
-    /// Describes an additional program in the same container. `terminal`: the value of its variable TERM.
+    /// Describes an additional program in the same container. `terminal` is the value for the program's variable TERM.
     pub fn beside(self, command: &[String], terminal: Option<&str>, mark: &str) -> Process {
         let mut environment = self.environment;
         environment.push(mark.to_owned());
@@ -305,8 +306,8 @@ pub fn single_command(
     command(image, &own, container)
 }
 
-/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A declared entrypoint replaces both,
-/// but an empty one only removes the entrypoint.
+/// Docker's rules: a declared command replaces the image's command and keeps its entrypoint. A declared entrypoint replaces both the
+/// image's entrypoint and the image's command. An empty declared entrypoint removes the image's entrypoint but keeps its command.
 fn command(image: &ImageConfig, declared: &[String], container: &ContainerSpec) -> Result<Vec<String>, String> {
     let entrypoint = container.entrypoint.as_ref().unwrap_or(&image.entrypoint);
     let replaced = container.entrypoint.as_ref().is_some_and(|entrypoint| !entrypoint.is_empty());
@@ -342,7 +343,8 @@ fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, no
         set(name, value);
     }
     for (name, secret) in order.spec.env_secrets.iter().flatten() {
-        // The core starts a task only with all its secrets, and only text can be in a variable.
+        // The default is never used, because the cluster logic starts a task only if all its secrets exist, and allows only text secrets in
+        // variables.
         set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default());
     }
     for (name, value) in marks(node, order) {
@@ -362,7 +364,7 @@ fn address_of_link(order: &TaskOrder, container: &ContainerSpec, index: u8) -> I
     if container.host_network { link_address_on_node(order.number, index) } else { link_address(index) }
 }
 
-/// Like `blog-web-17`: a name that DNS allows.
+/// Builds a host name that is valid in DNS, such as `blog-web-17`.
 fn host_name_of(order: &TaskOrder) -> String {
     let name = format!("{}-{}", order.service, order.number.0).replace(['/', '_', '.'], "-");
     name[name.len().saturating_sub(HOST_NAME_BYTES_MAX - 1)..].trim_start_matches('-').to_owned()
@@ -396,7 +398,7 @@ fn mounts(image: &ImageConfig, container: &ContainerSpec, numbers: &BTreeMap<&st
     let mut attached = container.mounts.iter().map(|mount| attached(mount, numbers)).collect::<Result<Vec<_>, String>>()?;
     let is_taken = |path: &String| attached.iter().any(|other| other.path == *path) || container.tmpfs.contains(path);
     if container.read_only {
-        // Docker gives the image's volumes a folder of their own, which is writable.
+        // In Docker, the paths that the image declares as volumes stay writable in a read-only container. Do the same.
         let volumes = image.volumes.iter().filter_map(|path| inside(path).ok()).filter(|path| !is_taken(path));
         let volumes: Vec<_> = volumes.map(|path| Attached { source: Source::Image, path, read_only: false, filled_from: None }).collect();
         attached.extend(volumes);

@@ -1,8 +1,8 @@
 //! Builds a container's file system, in the container's own namespaces.
 //!
-//! Everything on the node is opened before `pivot_root`, and every path inside the image is looked up after it. `/proc` is mounted last:
-//! its links `/proc/self/fd/N` lead to files of the node that this process still has open. So no link in an image can lead to a file of the
-//! node.
+//! The order of the steps ensures that no symbolic link in an image can lead to a file of the node. All files of the node are opened before
+//! `pivot_root`, and all paths inside the image are looked up after `pivot_root`. `/proc` is mounted last, because its links
+//! `/proc/self/fd/N` lead to the node's files that this process still has open.
 
 use super::{
     cover::{PLAIN, hide},
@@ -51,7 +51,7 @@ const HIDDEN: [&str; 12] = [
 ];
 /// Builds the file system. Afterwards `/` is the image, and the container can reach only those files of the node that are attached.
 pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
-    // Otherwise the mounts below would appear on the node too.
+    // Make all mounts private. Otherwise the mounts that this function creates would appear on the node too.
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let nodev = if root.privileged { MountFlags::empty() } else { MountFlags::NODEV };
     overlay(root, nodev)?;
@@ -78,7 +78,7 @@ pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     // Fill the volumes and write to /etc before attaching the mounts. A mount could cover the image's files, or be the node's own /etc.
     attached.iter_mut().try_for_each(mounts::fill)?;
     texts.write()?;
-    // Outer folders come first: a folder in memory may be inside a volume, and a volume inside a folder in memory.
+    // Mount in the order of path depth, outer folders first, because a tmpfs may be inside a volume, and a volume may be inside a tmpfs.
     let mut in_memory: Vec<&String> = root.tmpfs.iter().collect();
     in_memory.sort_by_key(|path| depth(path));
     let mut in_memory = in_memory.into_iter().peekable();
@@ -113,7 +113,7 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     for name in ["upper", "work", "root"] {
         fs::create_dir(format!("{task}/{name}")).map_err(cannot("make a folder for its files"))?;
     }
-    // Otherwise a program that no longer runs as root could not enter `/`.
+    // `upper` determines the mode of `/`. Open it to all users, so that a program that does not run as root can enter `/`.
     fs::set_permissions(format!("{task}/upper"), Permissions::from_mode(0o755)).map_err(cannot("open its files to all users"))?;
     let open = |path: String| rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let lower = root.layers.iter().map(|name| {
@@ -126,8 +126,8 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     chdir("/proc/self/fd").map_err(cannot("enter /proc/self/fd"))?;
     let lower: Vec<String> = lower.iter().map(|layer| layer.as_raw_fd().to_string()).collect();
     let (upper, work) = (upper.as_raw_fd(), work.as_raw_fd());
-    // The writable layer ends with the task, so no program has to wait until the disk has it (`volatile`).
-    // In a user namespace, overlayfs keeps its metadata in attributes that every user may set.
+    // The option `volatile` turns off syncing to the disk, which is safe because the writable layer is deleted when the task ends. In a
+    // user namespace, the option `userxattr` makes overlayfs keep its metadata in extended attributes that an ordinary user may set.
     let attributes = if root.is_rootless { ",userxattr" } else { "" };
     let options = format!("lowerdir={},upperdir={upper},workdir={work},volatile{attributes}", lower.join(":"));
     let mounted = mount("overlay", &*format!("{task}/root"), "overlay", nodev, Some(&*text(options)?)).map_err(io::Error::from);
@@ -142,14 +142,14 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     })
 }
 
-/// Mounts a file system exactly at this path, never through a link. It contains files that the container must not use, and these are
-/// protected by their paths.
+/// Mounts a file system exactly at this path, never through a link. Kernel file systems contain files that the container must not use.
+/// `protect` hides these files by their paths, which works only if the file system is at its expected path.
 fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), String> {
     replace_link(path)?;
     new(path, kind, flags, options)
 }
 
-/// As [`of_kernel`], for a file system that is mounted and has no path yet.
+/// As [`of_kernel`], for a detached mount, which has been created but is not attached to a path yet.
 fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), String> {
     replace_link(path)?;
     fs::create_dir_all(path).map_err(cannot(format!("make {path}")))?;
@@ -178,7 +178,7 @@ fn text(options: String) -> Result<CString, String> {
 fn protect() -> Result<(), String> {
     for path in READ_ONLY {
         match mount_bind(path, path) {
-            // The kernel does not have it.
+            // This path does not exist on this kernel.
             Err(Errno::NOENT) => continue,
             bound => bound.and_then(|()| mount_remount(path, MountFlags::BIND | MountFlags::RDONLY | PLAIN, c"")),
         }

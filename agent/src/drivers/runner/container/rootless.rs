@@ -1,4 +1,4 @@
-//! Containers on a node that is not root: what they need, and whether this machine has it.
+//! Supports containers on a node that does not run as root, and checks whether this machine can run such containers.
 //!
 //! The container is in a user namespace in which the node's user is root (`user_namespace`). There, an ordinary user may mount overlayfs
 //! (Linux 5.11) and may make all other namespaces. `relay` connects the network.
@@ -33,7 +33,7 @@ const NAMESPACES: i32 = NEW_USER | libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc
 /// Finds out whether this process's user can run containers that have their files in `folder`. Do this before an image is fetched.
 ///
 /// # Errors
-/// The reason why not, and what helps, as text for people.
+/// A message for the user that says why containers cannot run, and how to fix that.
 pub fn check(folder: &Path) -> Result<(), String> {
     static IS_FINE: Mutex<bool> = Mutex::new(false);
     // Only one thread at a time: all use the same folder.
@@ -61,7 +61,7 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
     answer.and_then(|()| sent.map_err(cannot("start a container")))
 }
 
-/// In the namespaces of a new container: mounts what every container needs.
+/// Tests whether the mounts that every container needs are possible. Runs in the namespaces of a new container.
 pub fn attempt(folder: &str) -> Result<(), String> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");
@@ -88,8 +88,8 @@ fn attempt_in(place: &str) -> Result<(), String> {
     done(unmount(&*root, UnmountFlags::DETACH)).map_err(cannot("remove a mount"))
 }
 
-/// Mounts `/sys` and `/proc` for a container, without paths yet. An ordinary user may do this only while the file systems of the node are
-/// visible, so call it before `pivot_root`.
+/// Creates the mounts for a container's `/sys` and `/proc`, but does not attach them to a path yet. An ordinary user may do this only while
+/// the file systems of the node are visible, so call it before `pivot_root`.
 pub fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let read_only = if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };

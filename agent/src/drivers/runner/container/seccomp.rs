@@ -1,7 +1,7 @@
 //! The filter for a container's system calls.
 //!
-//! Docker's profile allows some 350 calls by name. This filter refuses the others, so it is much shorter. A call that is newer than this
-//! list does not exist for the container (ENOSYS), and libraries then use an older one.
+//! Docker's seccomp profile lists about 350 allowed calls. This filter lists the forbidden calls instead, so it is much shorter. System
+//! calls that were added to Linux after this list was written fail with ENOSYS, and libraries then fall back to older calls.
 
 use super::capabilities::bit;
 use crate::drivers::syscall::Instruction;
@@ -84,8 +84,8 @@ const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404,
 const MACHINE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
 const MACHINE: u32 = 0xC000_00B7;
-/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64 there is
-/// none.
+/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64, the filter
+/// allows no 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
@@ -109,7 +109,7 @@ pub fn filter(capabilities: u64) -> Vec<Instruction> {
     calls_32.extend(REFUSED_32.iter().filter(|(_, allow)| !has(allow)).map(|(call, _)| call));
     let native = judge(&calls, number(SYS_clone), has("SYS_ADMIN"));
     let mut program = vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 0, 1)];
-    // The number of instructions to skip may be too large for a conditional jump.
+    // Skip the 32-bit part with an unconditional jump, because a conditional jump can skip at most 255 instructions.
     let (other, length) =
         (judge(&calls_32, CLONE_32, has("SYS_ADMIN")), |part: &[Instruction]| u32::try_from(part.len()).expect("it is short"));
     program.push(jump(BPF_JA, length(&other) + 2, 0, 0));
@@ -126,7 +126,8 @@ fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
     let mut program = vec![load(NUMBER), jump(BPF_JGT, NEWEST, 0, 1), refuse(ENOSYS)];
     if !may_separate {
         program.extend([
-            // The flags of clone3(2) are in memory, which a filter cannot read. Without clone3, libraries use clone(2).
+            // The flags of clone3(2) are in memory, which a filter cannot read. So answer ENOSYS, which makes libraries fall back to
+            // clone(2).
             jump(BPF_JEQ, number(SYS_clone3), 0, 1),
             refuse(ENOSYS),
         ]);

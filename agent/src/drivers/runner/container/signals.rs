@@ -1,7 +1,7 @@
 //! Which signal asks a container to end, and whether its first process handles it.
 //!
-//! The kernel gives the first process of a container only signals that it handles (pid_namespaces(7)). So a program without a handler for
-//! SIGTERM would continue to run until it is killed.
+//! The kernel delivers a signal to a container's first process only if that process has a handler for the signal (pid_namespaces(7)). So a
+//! program without a handler for SIGTERM would continue to run until it is killed.
 
 use crate::drivers::{runner::record::TaskFile, syscall::SIGTERM};
 use std::fs;
@@ -24,7 +24,7 @@ const NAMES: [(&str, u32); 12] = [
 /// How many threads of a process to look at.
 const THREADS_MAX: usize = 64;
 
-/// The signal that ends this task. If the declaration asks for the usual one (SIGTERM), the image may name another.
+/// The signal that ends this task. If `asked` is the default (SIGTERM) and the image names its own stop signal, the image's signal is used.
 pub fn to_end(task: &TaskFile, asked: i32) -> i32 {
     let image = task.image.as_ref().filter(|_| asked == SIGTERM).and_then(|image| parse(&image.stop_signal));
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)
@@ -39,14 +39,15 @@ fn parse(text: &str) -> Option<u32> {
 
 /// Whether a process handles this signal, or waits for signals.
 pub fn hears(pid: u32, signal: i32) -> bool {
-    // SIGKILL needs no handler. If the other processes were killed first, the container's first process would run without them for a
-    // moment.
+    // SIGKILL needs no handler, so it is sent to the first process. If we killed the container's other processes before the first process,
+    // the first process would briefly keep running without them.
     if signal == libc::SIGKILL {
         return true;
     }
     let read = |path: String| fs::read_to_string(path).unwrap_or_default();
     let threads = fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
-    // While a thread waits in sigwait(3), its signals do not count as blocked.
+    // A program may block a signal and wait for it with sigwait(3). During that wait, /proc does not show the signal as blocked, so also
+    // look for threads that are in this system call.
     let mut calls = threads.take(THREADS_MAX).map(|thread| read(format!("{}/syscall", thread.path().display())));
     hears_by(&read(format!("/proc/{pid}/status")), signal) || calls.any(|call| call.starts_with(&format!("{} ", libc::SYS_rt_sigtimedwait)))
 }

@@ -60,7 +60,7 @@ pub struct Building {
     control: UnixStream,
     task: TaskFile,
     means: Means,
-    /// What the child gets when the task's volumes are ready. `None`: it has its errand already.
+    /// The build order, which is sent to the child when the task's volumes are ready. `None` if it has been sent already.
     errand: Option<Errand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
@@ -71,7 +71,7 @@ impl Building {
     /// the task's links are open.
     ///
     /// # Errors
-    /// The reason why it does not run, as text for people. Only the task's record is left then.
+    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
         let runs = match self.prepare_volumes().await {
             Ok(()) => let_run(&self.task, self.control, opened).await,
@@ -132,7 +132,7 @@ async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> 
 /// record of the task's last run, which has ended.
 ///
 /// # Errors
-/// The reason why it cannot start, as text for people. Nothing of the container is left then.
+/// A message for the user that says why the container cannot start. Nothing of the container is left then.
 pub fn start(
     node: &NodeInfo,
     means: &Means,
@@ -158,7 +158,7 @@ pub fn start(
         return Err(format!("it uses the node's network, so its port {} is open as it is: leave out `public`", port.port));
     }
     let ports = match container.host_network {
-        // The program binds the declared port itself, and cannot learn of another one.
+        // The program binds the declared port itself, so the node cannot assign a different port.
         true => order.spec.ports.iter().map(|port| (port.port, port.port)).collect(),
         false => ports::assign(&order.spec.ports, address, &earlier, taken)?,
     };
@@ -229,7 +229,7 @@ pub fn start(
     }
 }
 
-/// Forks the child, and gives it a network. `wanted`: the number of the interface, if it is free.
+/// Forks the child, and gives it a network. `wanted` is the preferred number for the network interface.
 fn begin(
     stage: &mut Stage,
     plan: &mut Plan,
@@ -245,7 +245,8 @@ fn begin(
         user_namespace::map(pid)?;
     }
     child.release().map_err(|failure| format!("cannot start the process that builds it ({:?}): {}", failure.step, failure.source))?;
-    // The child has its own copy of the connection's other end. With ours open, we would never see the connection end.
+    // `program` holds our copy of the child's end of the connection. Close that copy, or we would never notice when the child closes its
+    // end.
     drop(program);
     let link = match &mut plan.root.network {
         Network::Node => None,
@@ -294,8 +295,9 @@ fn spread(task: u64, node: NodeId) -> u16 {
     (mixed >> 48) as u16
 }
 
-/// A public port is open at all addresses of the machine that are of the same kind as `host` (IPv4 or IPv6), and any other port only at
-/// `host`, which other nodes use. Several nodes with loopback addresses share a machine, so their ports are only at their own addresses.
+/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
+/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// are opened only at `host`, because several such nodes share one machine.
 fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
     match host {
         host if host.is_loopback() || port.public.is_none() => host,
@@ -317,7 +319,7 @@ fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> 
     declared.iter().filter_map(door).collect()
 }
 
-/// Keeps the node's ports of a container, so that no other program gets them.
+/// Reserves the node's ports that lead to a container, so that no other program gets them.
 pub fn reserve(task: &TaskFile) -> Reserved {
     Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
 }

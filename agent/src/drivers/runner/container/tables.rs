@@ -3,9 +3,9 @@
 //! Each container has its own tables, named after the task. So several runners on one machine do not disturb each other, and a table is
 //! removed with its container.
 //!
-//! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The caller's
-//! address stays, unless it is a loopback address, which the container could not answer. Other machines and other containers cannot reach
-//! any other port of the container.
+//! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The container
+//! sees the caller's real address. The exception is a loopback address, which is replaced because the container could not send answers to
+//! it. Other machines and other containers cannot reach any other port of the container.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -18,7 +18,7 @@ use std::{io, net::IpAddr};
 /// A port of the node that leads to a port of the container.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Door {
-    /// Unspecified: all addresses of the node.
+    /// The unspecified address (0.0.0.0 or ::) means all addresses of the node.
     pub address: IpAddr,
     pub port: u16,
     pub udp: bool,
@@ -39,7 +39,8 @@ pub fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
     let outside = name_of(link.number);
     let mut changes = vec![nft::table(nft::DEVICES, name)];
     let destination = |family| Rule::new(family).of_family().destination();
-    // Sees only the packets that the container sends, before anything else happens to them.
+    // These rules see only the packets that the container sends, before routing or NAT. They block loopback addresses and the cloud's
+    // metadata service.
     let refused = vec![
         destination(nft::IPV4).masked([255, 0, 0, 0]).is(&[127, 0, 0, 0]).drop(),
         destination(nft::IPV4).is(&METADATA.octets()).drop(),
@@ -65,8 +66,8 @@ pub fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
             addresses.push(rule().interface_out().equals_name(&outside).source().masked([255, 0, 0, 0]).is(&[127, 0, 0, 0]).masquerade());
         }
         let closed = vec![rule().interface_out().equals_name(&outside).connection_is_new().connection_was_redirected(false).drop()];
-        // When the container ends, its interface is gone a moment before this table. Its packets must not leave the node then: another
-        // machine may have the same address.
+        // When the container ends, its interface disappears shortly before this table is removed. In that interval, packets for the
+        // container's address must not leave the node, because another machine may have the same address.
         let lost = vec![rule().destination().is(&own_bytes).interface_out().differs_from_name(&outside).drop()];
         changes.push(nft::table(family, name));
         changes.extend(nft::chain(family, name, "from-outside", "nat", nft::PREROUTING, -100, None, to_doors()));

@@ -1,4 +1,4 @@
-//! Text for people about steps that failed.
+//! Builds error messages for the user about steps that failed.
 
 use std::{fmt::Display, io};
 

@@ -5,7 +5,7 @@
 pub struct Who {
     pub uid: u32,
     pub gid: u32,
-    /// All groups, with `gid`.
+    /// All groups of the user, including `gid`.
     pub groups: Vec<u32>,
     pub home: String,
 }
@@ -13,7 +13,7 @@ pub struct Who {
 /// `wanted` is `user`, `user:group` or their numbers; empty means root. A number needs no entry in the files.
 ///
 /// # Errors
-/// The files do not contain that name. The text is for people.
+/// The files do not contain that name. The error is a message for the user.
 pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
     let (user, named_group) = wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };

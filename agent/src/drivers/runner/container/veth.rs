@@ -1,10 +1,10 @@
 //! Connects the network namespace of a container with its node.
 //!
-//! Each container has a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the node. There is no bridge: the node's end has a
-//! route to the one address of the container. The kernel removes the pair together with the namespace.
+//! Each container has a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the node. There is no bridge. Instead, the node has a
+//! route to the container's address through the node's end of the pair. The kernel removes the pair together with the namespace.
 //!
-//! Several runners can work on one machine. The number in the interface's name is also the end of the container's address. The kernel
-//! refuses a second interface with the same name, so no two containers get the same address.
+//! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the container's address.
+//! The kernel refuses a second interface with the same name, so no two containers get the same address.
 
 use super::{
     netlink::{Attributes, Message, NEW, ask},
@@ -18,11 +18,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// The address of the node's end of each pair. A container knows no other neighbour.
+/// The address of the node's end of each pair. It is the only address that a container reaches without routing.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 /// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
-/// Where a cloud gives a machine its credentials. Containers must not reach it.
+/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it.
 pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 pub const METADATA_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 /// As `GATEWAY`, for IPv6.
@@ -95,8 +95,8 @@ fn turn_on(setting: &str) -> io::Result<()> {
     if fs::read_to_string(setting)?.trim() == "0" { fs::write(setting, "1") } else { Ok(()) }
 }
 
-/// A machine that forwards IPv6 packets ignores router advertisements, and so loses its default route, unless `accept_ra` is 2 (ip-sysctl
-/// in the kernel's documentation).
+/// Keeps the machine's IPv6 default route when forwarding is turned on. A machine that forwards IPv6 packets ignores router advertisements,
+/// and so loses its default route, unless `accept_ra` is 2 (ip-sysctl in the kernel's documentation).
 fn keep_routes() -> io::Result<()> {
     for interface in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let setting = interface?.path().join("accept_ra");
@@ -121,7 +121,8 @@ fn leads_out(routes: &str) -> bool {
         .any(|route| route.get(1) == Some(&"00000000") && route.get(7) == Some(&"00000000"))
 }
 
-/// The first two fields are the destination and its length, the ninth has flags, the last is the interface.
+/// Whether there is an IPv6 default route. In each line, the first two fields are the destination and its prefix length, the ninth field
+/// has the flags, and the last field is the interface.
 fn leads_out_6(routes: &str) -> bool {
     const REFUSED: u32 = 0x200;
     routes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).any(|route| {
@@ -136,7 +137,7 @@ fn leads_out_6(routes: &str) -> bool {
 /// As netlink(7).
 pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
     let up = |index| Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)));
-    // A new namespace has only this interface, so its number is 1.
+    // Bring up `lo`. It is the first interface of a new namespace, so its index is 1.
     ask(None, &[up(1)])?;
     // As with Docker, an ordinary user may listen on port 80 here, and may use `ping`.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;

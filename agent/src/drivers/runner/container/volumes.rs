@@ -1,11 +1,11 @@
 //! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
 //!
-//! The path contains the cluster's id, because a machine may keep its files when it joins another cluster, which reuses the same volume
-//! numbers.
+//! The path contains the cluster's id, because a machine may still have old volumes when it joins another cluster, and that cluster uses
+//! the same volume numbers.
 //!
-//! A new volume gets the owner, the mode and the content of the folder that the image has at its place, unless cluster.js names other
-//! content for it. The copy has a temporary name until it is complete. So a volume that has its final name is in use, and is never filled
-//! again.
+//! A new volume is filled from the image: it gets the owner, the mode and the content of the image's folder at the mount path. cluster.js
+//! can name other content instead. The volume has a temporary name until it is completely filled. So a volume that has its final name may
+//! be in use, and is never filled again.
 
 use super::trouble::cannot;
 use crate::{
@@ -56,17 +56,17 @@ pub fn folder_of(runner: &Path, cluster: ClusterId) -> PathBuf {
 /// The folder of one volume. `name`: its full name.
 ///
 /// # Errors
-/// The name is malformed. The text is for people.
+/// The name is malformed. The error is a message for the user.
 pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Result<PathBuf, String> {
     let (project, folder) = names_of(name, Some(number))?;
     Ok(folder_of(runner, cluster).join(project).join(folder))
 }
 
-/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. Its
-/// number is a part of the folder's name, so that a volume that was given up and created again is empty.
+/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. The
+/// volume's number is part of the folder's name. So if a volume is removed and then created again with the same name, it starts empty.
 ///
 /// # Errors
-/// The name is malformed. The text is for people.
+/// The name is malformed. The error is a message for the user.
 pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
     let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
     if !is_name(project) || !is_name(short) {
@@ -119,19 +119,19 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
     }
 }
 
-/// No volume can have this name.
+/// The temporary name of a volume that is being filled. No real volume can have such a name.
 fn unfinished(name: &str) -> String {
     format!(".{name}.new")
 }
 
 impl Unfilled {
-    /// Fills the volume from `content`, or else from the image's folder `from`, if there is one. Then gives it its name. The files of
-    /// `content` get the owner of the image's folder, because that is the user who works with them.
+    /// Fills the volume, and then gives it its final name. The files come from `content` if it is given, and otherwise from the image's
+    /// folder `from` if that exists. Files from `content` get the owner of the image's folder, because that user will work with them.
     pub fn fill(self, volume: impl AsFd, from: &Path, content: Option<OwnedFd>) -> Result<(), String> {
         let wrong = || format!("fill the volume at {} with the files of the image", from.display());
         let device = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir).map(|about| about.dev());
         let image = device(Path::new("/"));
-        // A link in the image may lead to a folder of the kernel, which does not belong into a volume.
+        // A link in the image may lead into a kernel file system like /sys, whose files must not be copied into a volume.
         let in_image = device(from).filter(|from| Some(*from) == image);
         if in_image.is_some() || content.is_some() {
             let to = attach_at(FILLED_AT, &volume).map_err(cannot(wrong()))?;
@@ -179,8 +179,8 @@ fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the content of a folder, and gives the copy its owner, mode and times. Leaves out folders on other devices: nothing but the
-/// image's own files belongs into a volume.
+/// Copies the content of a folder, and gives the copy its owner, mode and times. Leaves out folders on other devices, because only the
+/// image's own files belong in a volume.
 fn copy_folder(from: &Path, to: &Path, device: u64) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;

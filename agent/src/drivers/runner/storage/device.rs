@@ -1,8 +1,9 @@
 //! The block device that holds all volumes of a node (`volumes_device`). The runner mounts it at the volumes' folder when a volume is first
 //! needed.
 //!
-//! A note beside that folder has the UUID of the device's file system. While the note exists, no volume is used unless this file system is
-//! mounted. So a missing or exchanged disk never looks like empty volumes.
+//! The UUID of the device's file system is stored in a small file next to that folder, called the note. While the note exists, volumes can
+//! be used only if that file system is mounted. So if the disk is missing or was replaced, tasks fail to start instead of starting with
+//! empty volumes.
 
 use super::{
     paths::remove,
@@ -21,21 +22,21 @@ use std::{
     sync::{Mutex, PoisonError},
 };
 
-/// Extension of the note.
+/// The file name extension of the note.
 const NOTE: &str = "device";
 /// The label of a file system that is meant for volumes.
 const LABEL: &str = "disco-volumes";
-/// Partition tables, file systems, RAID and LVM have their marks within this distance from the beginning or the end of a device.
+/// Partition tables, file systems, RAID and LVM have their signatures within this distance from the beginning or the end of a device.
 const EDGE_BYTES: u64 = 8 << 20;
-/// Some data has no mark, like that of plain dm-crypt. Reading a whole disk would take hours, so we read only this many samples from the
-/// rest of the device.
+/// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the rest of the device. Reading a whole disk
+/// would take hours, so we read only this many samples.
 const SAMPLES: u64 = 256;
 const PIECE_BYTES: u64 = 64 << 10;
 
-/// Makes sure that the folder of the volumes is on the right disk. `device`: the node's setting.
+/// Makes sure that the folder of the volumes is on the right disk. `device` is the node's setting `volumes_device`.
 ///
 /// # Errors
-/// No volume may be used. The text is for people.
+/// No volume may be used. The message is meant for the user.
 pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let note = folder.with_extension(NOTE);
@@ -58,7 +59,7 @@ pub fn release(folder: &Path) -> io::Result<()> {
         return Ok(());
     }
     fs::read_dir(folder)?.try_for_each(|entry| remove(&entry?.path()))?;
-    // The kernel may still be freeing the loop device of a volume.
+    // Unmount lazily, because the kernel may still be freeing the loop device of a volume, which keeps the file system busy.
     Ok(unmount(folder, UnmountFlags::DETACH)?)
 }
 
@@ -106,7 +107,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
     Ok(mount(device, folder, "ext4", MountFlags::NODEV, c"errors=remount-ro")?)
 }
 
-/// Whether any volume exists: a project's folder in any cluster contains an entry that is not hidden.
+/// Whether any volume exists. Volumes are at `<folder>/<cluster>/<project>/<volume>`. Entries whose names begin with a dot are not volumes.
 fn has_volumes(folder: &Path) -> io::Result<bool> {
     for cluster in fs::read_dir(folder)? {
         for project in fs::read_dir(cluster?.path())? {
@@ -142,12 +143,13 @@ fn format(device: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
     }
     let file = File::open(device)?;
-    // Skip discarding blocks and clearing the journal: the device holds only zeros, and other tasks are waiting.
+    // Save time, because other tasks are waiting: do not discard blocks or clear the journal. Neither step is needed on a device that holds
+    // only zeros.
     tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
     uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` has made no file system"))
 }
 
-/// Whether the edges of the device and samples from all over it have only zeros.
+/// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.
 fn is_blank(mut device: &File) -> io::Result<bool> {
     let last = device.seek(SeekFrom::End(0))?.saturating_sub(PIECE_BYTES);
     let edges = (0..EDGE_BYTES.min(last + 1)).step_by(PIECE_BYTES as usize).flat_map(|at| [at, last - at]);

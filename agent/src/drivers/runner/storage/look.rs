@@ -1,4 +1,4 @@
-//! Counts the data of a volume.
+//! Counts the files and bytes in a volume.
 
 use super::sized;
 use crate::drivers::runner::wire::VolumeData;
@@ -9,13 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to count. A person waits for the answer.
+/// The time limit for counting. It is short, because the user is waiting for the answer.
 const COUNT_FOR: Duration = Duration::from_secs(10);
 
-/// How much data a volume has. If there are very many files, counts only for a while.
+/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
 ///
 /// # Errors
-/// The volume has a size, and cannot be mounted.
+/// The volume has a `size`, so it is a file system image, and this image cannot be mounted.
 pub fn look(path: &Path) -> io::Result<VolumeData> {
     count(path, Some(Instant::now() + COUNT_FOR))
 }
@@ -35,7 +35,7 @@ pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeDat
             } else {
                 data.files += 1;
             }
-            // A file with several names counts once.
+            // Divide by the number of hard links, so that a file with several links is counted only once in total.
             data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
         }
         if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {

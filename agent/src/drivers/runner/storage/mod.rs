@@ -1,7 +1,7 @@
 //! How a node stores a volume: as a folder, or, if it has a `size`, as a file with a file system in it.
 //!
-//! Both have the same path. So a single rename switches between the two forms, and code that expects a folder cannot mistake a sized volume
-//! for an empty volume.
+//! Both forms use the same path, which has two advantages. A single rename switches a volume from one form to the other. And code that
+//! expects a folder fails when it finds the file, instead of treating the volume as empty.
 
 pub mod device;
 mod look;

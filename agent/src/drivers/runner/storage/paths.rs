@@ -1,4 +1,4 @@
-//! The files beside a volume that belong to it, and their deletion.
+//! Names the auxiliary files that are stored next to a volume, and deletes a volume together with these files.
 
 use crate::drivers::runner::layers;
 use std::{
@@ -11,24 +11,26 @@ use std::{
 pub const COPY_LOCK: &str = "lock";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
-/// Extension of the volume's second copy: the new form while it is being written, and then the old form until it is deleted.
+/// Extension of the second copy that exists while a volume is created or resized. The new volume is written under this name. After the two
+/// copies are swapped, the old volume has this name until it is deleted.
 pub(super) const SPARE: &str = "spare";
-/// Extension of a note: the file may be larger than the file system in it.
+/// Extension of a marker file that exists while the volume is being enlarged. During that time, the volume's file may be larger than the
+/// file system in it.
 pub(super) const GROWS: &str = "grows";
 /// Extension of the folder at which processes mount a volume with a size.
 pub(super) const MOUNT: &str = "mount";
 
-/// The path of something beside the volume that belongs to it. No volume can have this name.
+/// Returns the path of the volume's auxiliary file with this extension. The name begins with a dot, so it cannot be the name of a volume.
 pub fn beside(path: &Path, extension: &str) -> PathBuf {
     path.with_file_name(format!(".{}.{extension}", path.file_name().unwrap_or_default().to_string_lossy()))
 }
 
-/// Deletes a volume, and all that belongs to it.
+/// Deletes a volume and its auxiliary files.
 ///
 /// # Errors
 /// As unlink(2).
 pub fn delete(path: &Path) -> io::Result<()> {
-    // Rename it first. So if this process ends early, no half-deleted volume has the volume's name.
+    // Rename the volume first, so that a crash cannot leave half-deleted data under the volume's name.
     let old = beside(path, "old");
     remove(&old)?;
     match fs::rename(path, &old) {

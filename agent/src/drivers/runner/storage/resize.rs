@@ -38,11 +38,11 @@ enum Attempt {
     InUse(String),
 }
 
-/// Call this when the task's record is on the disk, and before the task opens the volume. `runner`: the runner's folder. `size`: in
-/// bytes; `None`: no limit.
+/// Creates or resizes the volume if necessary. Call this when the task's record is on the disk, and before the task opens the volume.
+/// `runner`: the runner's folder. `size`: in bytes; `None`: no limit.
 ///
 /// # Errors
-/// The volume could not be given this size. The text is for people.
+/// The volume could not be given this size. The message is meant for the user.
 pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u64>) -> io::Result<()> {
     let mut since = Instant::now();
     loop {
@@ -57,14 +57,15 @@ pub async fn prepare(runner: PathBuf, path: PathBuf, number: u64, size: Option<u
     }
 }
 
-/// Whether a task is waiting for the copy process that holds this lock to finish. See [`COPY_LOCK`].
+/// Whether a task is waiting for this lock. A process holds the lock while it copies the volume (see [`COPY_LOCK`]). A waiting task makes
+/// the lock file non-empty, to ask that process to stop.
 pub fn is_awaited(copy_lock: &File) -> bool {
     copy_lock.metadata().is_ok_and(|about| about.len() > 0)
 }
 
 fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Result<Attempt> {
-    // A resize creates the lock file before it reads the task records. So if there is no lock file yet, any later resize will see this
-    // task's record.
+    // A plain folder that stays a plain folder needs no work and no lock, unless another task is resizing it. A resize creates the lock
+    // file before it reads the task records. So if there is no lock file yet, any later resize will see this task's record and wait.
     if size.is_none() && !beside(path, SIZE_LOCK).exists() && !path.is_file() {
         return Ok(Attempt::Done);
     }
@@ -87,7 +88,8 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
         }
         return Ok(Attempt::Done);
     }
-    // Tasks that want the same size have not opened the volume yet.
+    // Wait for other tasks that use the volume. Ignore tasks that want the same size: they also need this resize, so they have not opened
+    // the volume yet.
     let uses = |task: &record::TaskFile| {
         task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
     };
@@ -96,8 +98,8 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     }
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
     if !is_free {
-        // A copy may take hours, and the service is down. So ask the copy to stop, by making its lock file non-empty. It starts again
-        // later.
+        // Another process is copying the volume. That may take hours, and the service would be down all that time. So ask the process to
+        // stop, by making its lock file non-empty. The copy is started again later.
         copy_lock.set_len(1)?;
         return Ok(Attempt::InUse("a copy".into()));
     }
@@ -138,7 +140,8 @@ fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
 }
 
 fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {
-    // resize2fs demands a full check. If it was interrupted, it has left errors in its own tables, which `-p` does not repair.
+    // resize2fs requires a full check first. If an earlier resize2fs was interrupted, it has left errors in its own tables. `e2fsck -p`
+    // does not repair these errors, so use `-y` in that case.
     check(file, path, if beside(path, GROWS).exists() { "-f -y" } else { "-f -p" })?;
     File::create(beside(path, GROWS))?;
     sync_folder_of(path)?;

@@ -42,7 +42,7 @@ const BLOCK_BYTES: u32 = 4096;
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// A mount that has no path. It ends when this value is dropped.
+/// A mount that has no mount point and is reachable only through this descriptor. Dropping this value unmounts it.
 pub struct Mounted(OwnedFd);
 
 impl Mounted {
@@ -53,7 +53,7 @@ impl Mounted {
 }
 
 /// # Errors
-/// This process is not root. The text is for people.
+/// This process is not root. The message is meant for the user.
 pub(super) fn need_root() -> io::Result<()> {
     if syscall::effective_uid() == 0 {
         return Ok(());
@@ -69,7 +69,7 @@ pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     sync_folder_of(path)
 }
 
-/// Makes a file with an empty file system, in place of whatever is at `path`.
+/// Creates a file that contains an empty file system. Anything that is already at `path` is deleted first.
 pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     need_root()?;
     remove(path)?;
@@ -81,11 +81,11 @@ pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Opens and locks the file. `None`: a loop device or a program is using the file.
+/// Opens and locks the file. Returns `None` if a loop device or a program is using the file.
 pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().read(true).write(true).open(path)?;
     match file.try_lock() {
-        // A person may have mounted the file, without the lock.
+        // Also check for a loop device, because an administrator may have mounted the file by hand without taking the lock.
         Ok(()) => Ok(device_of(&file.metadata()?)?.is_none().then_some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
@@ -150,7 +150,7 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     Ok(mounted)
 }
 
-/// Mounts the volume and returns the mount point, which contains [`DATA`]. The mounts of this process must be separate from the node's.
+/// Mounts the volume and returns the mount point, which contains [`DATA`]. This process must have its own mount namespace.
 ///
 /// # Errors
 /// As [`mount`].
@@ -161,9 +161,9 @@ pub fn attach(path: &Path) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this mounts it in new
-/// namespaces, so call this only in a short-lived, single-threaded process that needs no network. `size`: the size to give the volume if it
-/// does not exist yet.
+/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this process enters new
+/// namespaces and mounts the volume there. So call this function only in a short-lived, single-threaded process that needs no network.
+/// `size`: the size to give the volume if it does not exist yet.
 ///
 /// # Errors
 /// As [`mount`].

@@ -1,4 +1,4 @@
-//! Runs the node's programs for file systems: those of e2fsprogs, and `cp`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, and `cp`.
 
 use std::{
     fs::File,
@@ -9,7 +9,7 @@ use std::{
 /// The path by which a program opens its standard input again.
 pub const INPUT: &str = "/proc/self/fd/0";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// How much of a program's messages an error contains.
+/// How many bytes of a program's stderr are included in an error message.
 const SAID_BYTES_MAX: u64 = 300;
 
 /// `line`: a program and its arguments, with spaces between them.
@@ -20,11 +20,11 @@ pub fn command(line: &str) -> Command {
     command
 }
 
-/// Runs a program and waits for it to exit. The program gets `input` as its standard input, and so keeps a lock on that file even if this
-/// process dies.
+/// Runs a program and waits for it to exit. The program gets `input` as its standard input. So if `input` is locked, the lock stays in
+/// force while the program runs, even if this process dies.
 ///
 /// # Errors
-/// The program is missing, or its exit code is above `fine`. The text is for people.
+/// The program is missing, or its exit code is above `fine`. The message is meant for the user.
 pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
     let name = command.get_program().display().to_string();
     let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
@@ -48,6 +48,6 @@ pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
 /// # Errors
 /// As [`run`], or e2fsck could not repair all errors.
 pub fn check(input: &File, flags: &str) -> io::Result<()> {
-    // e2fsck(8): with an exit code of up to 3, it has corrected all errors.
+    // An exit code of up to 3 means that no uncorrected errors remain (e2fsck(8)).
     run(command(&format!("e2fsck {flags} {INPUT}")), input, 3)
 }

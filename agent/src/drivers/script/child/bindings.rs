@@ -1,8 +1,9 @@
-//! The native functions from which `prelude.js` builds the objects that scripts see: for example requests to the host, timers, `fetch` and
-//! `run`.
+//! The native functions from which `prelude.js` builds the objects that scripts see: for example timers, `fetch`, `run`, and requests to
+//! the host. The host is the parent process, which started this process to run the script. Boa is the JavaScript engine.
 //!
-//! A request that takes time has a number and a promise; the promise's two resolving functions are kept here. The answer arrives as an
-//! [`Event`] with that number. So while a request is open, no Rust future is pending and nothing borrows the engine.
+//! Each asynchronous request gets a number, and the script gets a promise for it. The `Bridge` stores the promise's resolve and reject
+//! functions under that number. The answer arrives later as an [`Event`] with the same number. So while a request is open, no Rust future
+//! is pending and nothing borrows the engine.
 
 use std::{
     cell::{Cell, RefCell},
@@ -255,7 +256,7 @@ fn shown(value: &JsValue, context: &mut Context) -> String {
 fn environment(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let variables = JsObject::with_object_proto(context.intrinsics());
     for (name, value) in env::vars_os() {
-        // Scripts do not get variables that are not UTF-8.
+        // Skip variables whose name or value is not valid UTF-8.
         if let (Ok(name), Ok(value)) = (name.into_string(), value.into_string()) {
             variables.create_data_property(JsString::from(name.as_str()), JsString::from(value.as_str()), context)?;
         }
@@ -273,8 +274,8 @@ fn mode(_: &JsValue, _: &[JsValue], context: &mut Context) -> JsResult<JsValue> 
     Ok(mode.into())
 }
 
-/// `check_service(name, JSON of the spec)`: throws if the spec is wrong. It checks the spec during the script's call, so that the
-/// exception's stack names the script's line. Returns a normalized text, which is identical for equivalent specs.
+/// `check_service(name, JSON of the spec)`: throws if the spec is wrong. The check happens while the script's call is still on the stack,
+/// so that the exception points to the script's line. Returns a normalized text, which is identical for equivalent specs.
 fn check_service(_: &JsValue, args: &[JsValue], context: &mut Context) -> JsResult<JsValue> {
     let (name, spec) = (string(args, 0, context)?, json(args, 1, context)?);
     let spec = spec::parse(&name, &spec).map_err(|why| JsNativeError::typ().with_message(why))?;
@@ -312,7 +313,8 @@ fn string(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Str
     Ok(args.get_or_undefined(index).to_string(context)?.to_std_string_lossy())
 }
 
-/// An argument that is JSON text. Its depth is limited here, where the script can still catch the error.
+/// Parses an argument that is JSON text. The nesting depth is checked here, before the value is sent, so that the script gets an exception
+/// that it can catch.
 fn json(args: &[JsValue], index: usize, context: &mut Context) -> JsResult<Value> {
     let text = string(args, index, context)?;
     let value = serde_json::from_str(&text).map_err(|e| JsNativeError::typ().with_message(format!("cannot pass these arguments: {e}")))?;

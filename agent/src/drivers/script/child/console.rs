@@ -2,7 +2,8 @@
 //!
 //! A person can read about ten lines a second, and a terminal shows about fifty lines at once. But a script in a loop prints ten thousand
 //! lines a second. So only the first [`SCRIPT_CONSOLE_LINES_PER_SECOND_MAX`] lines of each second are passed on. The others are counted,
-//! and the count is printed at the end of the second or of the run. A run (one load or one call) has a limit in bytes as well.
+//! and the count is printed at the end of the second, or when the run ends. A run is one load of a module or one call of a function. The
+//! total output of a run is also limited in bytes.
 
 use std::time::{Duration, Instant};
 

@@ -1,7 +1,8 @@
-//! Runs one script in one Boa context: loads the module, calls its hooks, and reports errors with their place.
+//! Runs one script in one context of Boa, the JavaScript engine. Loads the module, calls its hooks (exported functions), and reports errors
+//! with their source location.
 //!
 //! A process has one engine and never drops it: Boa frees the memory of a loaded module only when the process ends. Boa also cannot limit
-//! a script's memory and time. So the child has a memory limit, and the host limits the time.
+//! a script's memory and time. So this process runs with a memory limit, and its parent process (the host) limits the time.
 
 use std::{path::Path, rc::Rc};
 
@@ -110,8 +111,8 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Fails if cluster.js was applied to a project other than the one that it names. Without this check, it would replace the other
-    /// project's services with its own.
+    /// Checks that the `project` that cluster.js exports is the project to which the script was applied. Without this check, a script that
+    /// is applied to the wrong project would replace that project's services.
     ///
     /// # Errors
     /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.
@@ -139,7 +140,7 @@ impl Engine {
         keys.iter().filter(|key| matches!(key, PropertyKey::String(_))).filter(|key| is_function(key)).map(ToString::to_string).collect()
     }
 
-    /// Calls `target`. Pass the returned promise to `progress` until it settles, and then its value to `result`.
+    /// Calls `target`. Call `progress` with the returned promise until the promise settles. Then pass its value to `result`.
     ///
     /// # Errors
     /// A required function is missing, there is no cluster to pass, the expression cannot be parsed, or a function that is not `async` has
@@ -233,8 +234,8 @@ impl Engine {
         JsPromise::resolve(returned, context).map_err(|e| describe(e, context))
     }
 
-    /// Runs everything that can run now, then reports the state of `own`. Also reports `Failed` if another promise was rejected and has no
-    /// handler.
+    /// Runs everything that can run now, then reports the state of `own`, the promise of the current load or call. Also reports `Failed` if
+    /// another promise was rejected and has no handler.
     pub fn progress(&mut self, own: &JsPromise) -> Progress {
         if let Err(trouble) = self.run_jobs() {
             return Progress::Failed(trouble);
@@ -251,8 +252,8 @@ impl Engine {
         }
     }
 
-    /// The result of a call as JSON; null if there is none or the host does not use it. For init(), the result is the options of the
-    /// returned cluster, and the engine keeps the cluster itself for [`Arg::Handle`].
+    /// Converts the result of a call to JSON. Returns null if there is no result or the host does not use it. For init(), the result is the
+    /// options of the returned cluster, and the engine keeps the cluster itself for [`Arg::Handle`].
     ///
     /// # Errors
     /// init() returned something other than a cluster, or the value cannot be written as JSON.
@@ -298,7 +299,8 @@ impl Engine {
     }
 }
 
-/// Corrects the line number of a syntax error: in the text that Boa parsed, the expression begins in the second line.
+/// Corrects the line number of a syntax error in an expression. `evaluate` wraps the expression in a function, which adds one line before
+/// it.
 fn misspelt(trouble: Trouble, text: &str) -> Trouble {
     let place = trouble.message.rsplit_once(" at line ").and_then(|(what, place)| {
         let (line, column) = place.split_once(", col ")?;

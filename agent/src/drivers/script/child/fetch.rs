@@ -1,4 +1,4 @@
-//! `fetch`: one HTTP(S) request in a thread of its own, with limits for time and size.
+//! Implements `fetch` for scripts. Each HTTP(S) request runs in its own thread, with limits for time and size.
 
 use std::{io::Read, thread, time::Duration};
 
@@ -17,7 +17,7 @@ struct Request {
     timeout_ms: Option<u64>,
 }
 
-/// Starts the request that `prelude.js` described. `done` gets `{ status, body }`, or why the request failed.
+/// Starts the request that `prelude.js` described. `done` is called with `{ status, body }`, or with the reason why the request failed.
 pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
     let spare = done.clone();
     let spawned = thread::Builder::new().stack_size(THREAD_STACK_BYTES).spawn(move || {
@@ -57,7 +57,7 @@ fn fetch(request: Request) -> Result<Value, String> {
     Ok(json!({ "status": answer.status().as_u16(), "body": String::from_utf8_lossy(&body) }))
 }
 
-/// ureq prints I/O errors as `io: Connection refused (os error 111)`: leave out the `io: `.
+/// Formats an error. ureq prints I/O errors like `io: Connection refused (os error 111)`, and this function omits the prefix `io: `.
 fn reason(e: &ureq::Error) -> String {
     match e {
         ureq::Error::Io(e) => e.to_string(),

@@ -1,10 +1,11 @@
 //! The jobs that a script still has to run: promise reactions, module loads and timers. This file also tracks rejected promises that have
 //! no handler.
 //!
-//! Boa only enqueues jobs, and a job executor runs them. Boa's own job executor uses a whole processor while a job is pending. Ours runs
-//! all jobs that can run and then returns, and the child sleeps until the next timer or event. This works because Boa's futures complete at
-//! their first poll: they only load a module. All slow operations (the host, `fetch`, `run`) are promises that an event
-//! resolves.
+//! Boa, the JavaScript engine, only enqueues jobs, and a job executor runs them. Boa's own job executor busy-waits while a job is pending.
+//! Our executor runs all jobs that are ready and then returns, so that the process can sleep until the next timer or event. We never have
+//! to wait for one of Boa's futures, because Boa uses futures only to load modules, and a load completes at its first poll. Slow operations
+//! (requests to the parent process, `fetch`, `run`) use no futures. Each of them returns a promise, which is resolved when the event with
+//! its result arrives.
 
 use std::{
     cell::{Cell, RefCell},
@@ -65,7 +66,7 @@ impl Jobs {
     /// after a time limit.
     ///
     /// # Errors
-    /// The exception of a timer's function, which no code of the script can catch.
+    /// A timer's callback threw an exception. The script cannot catch such an exception outside the callback.
     pub fn run(&self, context: &mut Context) -> JsResult<()> {
         loop {
             self.run_ready(context)?;
@@ -131,8 +132,8 @@ impl Jobs {
 
     // ---- rejections
 
-    /// The reason of a rejected promise without a handler. Call this only after everything that could add a handler has
-    /// run. Skips `own`: the caller checks this promise itself.
+    /// Returns the rejection reason of a promise that has no handler, if there is such a promise. Call this only after everything that
+    /// could add a handler has run. Skips the promise `own`, because the caller checks it.
     pub fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
         self.rejections.take().into_iter().map(JsObject::upcast).find_map(|object| {
             let promise = JsPromise::from_object(object).ok()?;

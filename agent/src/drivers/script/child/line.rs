@@ -1,4 +1,5 @@
-//! The child's end of the socket to its host, and the events that wake the script.
+//! A script runs in a child process, and the parent process is called its host. This file has the child's end of the socket to the host,
+//! and the events that wake the script.
 
 use std::{cell::Cell, io, os::unix::net::UnixStream, process};
 
@@ -16,7 +17,8 @@ pub enum Event {
     Ran { id: u64, result: Result<Value, String> },
 }
 
-/// Stack size of all threads except the main one: enough for TLS, small compared with the memory limit.
+/// The stack size of all threads except the main thread. It is enough for a TLS connection, but small compared with the process's memory
+/// limit.
 pub const THREAD_STACK_BYTES: usize = 512 * 1024;
 
 /// The socket to the host, and whether the host currently believes that the script is running.

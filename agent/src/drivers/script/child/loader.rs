@@ -35,7 +35,7 @@ impl Loader {
     /// Makes `exports` (an object: name to value) importable as `name`.
     ///
     /// # Errors
-    /// An exception of the object's getters.
+    /// One of the object's getters threw an exception.
     pub fn register(&self, name: &str, exports: &JsObject, context: &mut Context) -> JsResult<()> {
         let keys = exports.own_property_keys(context)?;
         let names: Vec<JsString> = keys.iter().map(|key| JsString::from(key.to_string().as_str())).collect();
@@ -57,7 +57,8 @@ impl Loader {
     /// The module with this normalized name (`client.js`, `lib/web.js`). It is parsed only once.
     ///
     /// # Errors
-    /// A `TypeError` that names the file and why it cannot be read; a `SyntaxError` that begins with its place.
+    /// A `TypeError` if the file cannot be read; the message names the file and the reason. A `SyntaxError` if it cannot be parsed; the
+    /// message begins with the location.
     pub fn load(&self, name: &str, context: &mut Context) -> JsResult<Module> {
         if let Some(module) = self.loaded.borrow().get(name) {
             return Ok(module.clone());
@@ -69,7 +70,8 @@ impl Loader {
         Ok(module)
     }
 
-    /// Line and column (from 1) of the first occurrence of `word` as a whole word in module `name`, at or after the place `from`.
+    /// Searches module `name` for `word` as a whole word, starting at the line and column `from`. Returns the line and column of the first
+    /// match, both counted from 1.
     pub fn find(&self, name: &str, word: &str, from: (usize, usize)) -> Option<(usize, usize)> {
         let text = self.text(name).ok()?;
         let is_part = |c: char| c.is_alphanumeric() || c == '_' || c == '$' || c == '.';
@@ -129,8 +131,8 @@ fn parser_message(e: &JsError) -> String {
     e.as_native().map_or_else(|| e.to_string(), |native| native.message().to_owned())
 }
 
-/// Boa ends a syntax error with ` at line L, col C`. Put the place at the beginning instead, as `file:L:C`, because people look for it
-/// there.
+/// Boa ends a syntax error with ` at line L, col C`. This function moves the location to the beginning, as `file:L:C`, because users expect
+/// it there.
 fn locate(name: &str, text: &str, error: &str) -> String {
     let error = error.trim();
     let place = error.rfind(" at line ").and_then(|at| {
@@ -141,7 +143,7 @@ fn locate(name: &str, text: &str, error: &str) -> String {
     });
     match place {
         Some((what, place)) => format!("{name}:{place}: {}", what.trim_end_matches([',', ' '])),
-        // An error without a place ("abrupt end"): the text ended too early, so name its last line.
+        // If the source text ends too early, Boa reports "abrupt end" without a location. Name the last line in that case.
         None => format!("{name}:{}: {error}", text.lines().count().max(1)),
     }
 }

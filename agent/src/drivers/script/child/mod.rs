@@ -1,8 +1,9 @@
-//! The executor process: it runs a script for its host, answers the host's requests, and exits when it is idle.
+//! The executor is the child process that runs a script. Its parent process is called the host. The executor answers the host's requests,
+//! and exits when it is idle.
 //!
-//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. That thread notices
-//! when the host has ended, and ends the process, even while the script is in an endless loop. The process limits its address space and
-//! lowers its priority before it runs the first line of a script.
+//! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. When the host exits,
+//! that thread notices the closed socket and ends the executor, even while the script is in an endless loop. The process limits its address
+//! space and lowers its priority before it runs the first line of a script.
 
 mod bindings;
 mod console;
@@ -39,8 +40,8 @@ use crate::drivers::{
     syscall::{self, Resource},
 };
 
-/// When a script has waited this long, the executor releases memory. Such a script may wait much longer, for example for a machine or a
-/// person.
+/// When a script has waited this long, the executor releases memory. Such a script may wait much longer, for example for a machine to boot
+/// or for the user to answer a question.
 const REST_AFTER: Duration = Duration::from_millis(300);
 /// A script that is called again and again never waits as long as `REST_AFTER`. So the executor also releases memory after a call, but at
 /// most once in this time.
@@ -48,9 +49,9 @@ const CODE_KEPT: Duration = Duration::from_secs(1);
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
 
-/// The main function of both binaries when their first argument is `__script`. It never returns. The process exits with 0 when it is
-/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Otherwise a signal ends the
-/// process, and the host turns the signal into an error message.
+/// The main function of `disco` and `discod` when their first argument is `__script`. It never returns. The process exits with 0 when it is
+/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Any other end is caused by a signal,
+/// which the host turns into an error message.
 pub fn child_main() -> ! {
     let Some(descriptor) = syscall::take_descriptor_3() else {
         eprintln!("error: `__script` is not for people: disco and discod start their script executor with it");
@@ -59,8 +60,8 @@ pub fn child_main() -> ! {
     // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the address space that we are about to
     // limit.
     syscall::tune_memory();
-    // Split the memory mapping of the binary, so that each page fault maps less of it. This only saves memory: scripts also work without
-    // it.
+    // Split the memory mapping of the binary into small blocks, so that each page fault maps fewer pages. This step only saves memory, and
+    // scripts also work without it.
     syscall::give_back_memory();
     panic::set_hook(Box::new(|info| {
         // The host reads this text after this process has died.
@@ -78,7 +79,8 @@ pub fn child_main() -> ! {
     }
 }
 
-/// Best effort: scripts also run without these settings. `Executor::start` sets the limits that matter.
+/// Closes stray descriptors, makes this process the first victim of the OOM killer, and disables core dumps. Failures are ignored, because
+/// scripts also run without these settings. `Executor::start` sets the limits that matter.
 fn harmless() {
     let _ = syscall::close_descriptors_from(4);
     let _ = syscall::set_oom_score(1000);
@@ -121,10 +123,10 @@ impl Executor {
         let line = Line::new(socket);
         let bridge = Rc::new(Bridge::new(Rc::new(Jobs::default()), line, sender, home, commands_max, rehearsal));
         let engine = Engine::new(Rc::clone(&bridge), modules).map_err(|e| io::Error::other(e.to_string()))?;
-        // The address space in use now is the base, and the script gets `memory_bytes` more. Only the soft limit changes,
-        // so that `run` can lift it.
+        // Limit the address space to its current size plus `memory_bytes`. Set only the soft limit, so that the script's `run()` can lift
+        // the limit for the programs that it starts.
         syscall::set_soft_limit(Resource::As, Some(address_space()?.saturating_add(memory_bytes)))?;
-        // Creating the engine ran much code that will not run again.
+        // Unmap the code pages, because much of the code that created the engine will not run again.
         let _ = syscall::release_code_pages();
         // Lower the priority only now: on a busy machine, a start at low priority may take longer than the host waits. Ignore a failure, as
         // in `harmless`.
@@ -186,7 +188,8 @@ impl Executor {
         let waits = self.bridge.waits_for_requests();
         match progress {
             Progress::Failed(trouble) => self.finish(Err(trouble)),
-            // A hook ends only when all its requests have ended: `cluster.scale(3)` is carried out even without `await`.
+            // A hook ends only when all its requests have ended. This ensures that a call like `cluster.scale(3)` is carried out even
+            // without `await`.
             Progress::Returned(_) | Progress::Running if waits => self.current = Some((task, promise)),
             Progress::Returned(value) => {
                 let answer = self.answer(&task, value);
@@ -226,7 +229,7 @@ impl Executor {
         if let Err(e) = self.bridge.line.try_send(&answer) {
             self.bridge.line.send(&ToHost::Failed { message: format!("the result is too large: {e}"), stack: String::new() });
         }
-        // The host stops its clock when it gets the answer, so it needs no `Waiting` frame.
+        // The host stops measuring the script's run time when it gets the answer, so it needs no `Waiting` frame.
         self.bridge.line.note_busy(false);
         if self.released.elapsed() >= CODE_KEPT {
             self.released = Instant::now();
@@ -234,7 +237,8 @@ impl Executor {
         }
     }
 
-    /// Sleeps until something can run. `None`: a timer is due, a second of console output is over, or the idle time is over.
+    /// Sleeps until an event arrives, and returns it. Returns `None` if a deadline comes first: a timer is due, the console must report
+    /// dropped lines, or the idle timeout has expired.
     fn wait(&mut self) -> Option<Event> {
         let deadline = match self.current {
             None => Some(Instant::now() + self.idle),
@@ -250,7 +254,8 @@ impl Executor {
             let lines = self.bridge.console.borrow_mut().handle_tick(Instant::now());
             self.bridge.show(lines);
         } else {
-            // A new task: the host's clock has been running since the host sent it.
+            // An event now means a new load or call. The host has measured the run time since it sent that request, so it needs no `Busy`
+            // frame.
             self.bridge.line.note_busy(event.is_ok());
         }
         match event {

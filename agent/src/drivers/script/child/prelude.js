@@ -45,7 +45,7 @@
     return Math.round(bytes);
   }
 
-  /** Sends a request to the parent process. Creates the error before the wait, because its stack has the caller's line only then. */
+  /** Sends a request to the parent process. The error is created before the `await`, while the caller's line is still on the stack. */
   async function host(op, args) {
     const failure = new Error();
     try {
@@ -81,7 +81,7 @@
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
   const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [] };
 
-  /** Links the services of different stacks that are in one network. Within a stack, `disco` has linked them. */
+  /** Links services of different stacks (Compose files) that share a network. `disco` has already linked those within one stack. */
   function join_stacks() {
     const stacks = [...recorded.stacks.values()];
     for (const stack of stacks)
@@ -90,7 +90,7 @@
           for (const [service, names] of Object.entries(other.networks[network] ?? {}))
             for (const member of Object.keys(members)) {
               const spec = recorded.services.get(member).spec;
-              // The names of its own stack take precedence over those of others.
+              // Existing links win, so a name from the service's own stack hides the same name from another stack.
               spec.links = { ...Object.fromEntries(names.map((name) => [name, service])), ...spec.links };
             }
   }
@@ -105,10 +105,10 @@
 
   const absent_yet = (what) => new Error(`${what} is not available yet in this version`);
 
-  /** The options of a service that are objects with names of the user's choice. */
+  /** The service options that are maps whose keys the user chooses. */
   const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "place.labels": (spec) => spec.place?.labels };
 
-  /** Converts a service's spec to JSON. Throws an error for values that JSON.stringify would leave out or replace without one. An option that is undefined counts as not given. */
+  /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
     if (spec === null || typeof spec !== "object" || Array.isArray(spec)) throw new TypeError(`a service's spec must be an object like { command: ["…"] }, not ${show(spec)}`);
     for (const [path, map_of] of Object.entries(maps)) {
@@ -350,7 +350,7 @@
       if (!Array.isArray(values) || !values.every((value) => typeof value === "string")) throw new TypeError(`cluster.${verb}() needs a list of strings, not ${show(values)}`);
       if (dnsFunctions[field] === undefined) throw new Error(`the option \`dns\` of the cluster has no function \`${field}\`${field === "text" ? ", which names with `*` need" : ""}`);
       text(`cluster.${verb}()'s name`, name);
-      // A function that never ends would keep people from applying a corrected one.
+      // Limit the time: a `dns` function that never returns would prevent the user from applying a corrected script.
       let timer;
       const late = new Promise((_, reject) => { timer = setTimeout(() => reject(new Error(`\`${field}\` of \`dns\` has not ended within 90 s`)), 90000); });
       try {
@@ -635,7 +635,7 @@
     registered: (number) => recorded.bodies[number],
     plain_cluster: (name) => new Cluster(Object.freeze({ name }), inner),
     print,
-    /** Prepares a value for a hook: a node that is converted to text becomes its name. */
+    /** Prepares an argument for a hook, so that converting a node object to a string gives the node's name. */
     named: (value) => (value !== null && typeof value === "object" ? named(value) : value),
   };
 });

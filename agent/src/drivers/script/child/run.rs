@@ -1,10 +1,11 @@
-//! `run`: runs a native program without a shell, with limits for time and output.
+//! Implements `run` for scripts: runs a native program without a shell, with limits for time and output.
 //!
 //! The program must not inherit the script's limit on address space, so we lift the limit of our own process while the program starts. The
-//! script allocates no memory meanwhile, because its own thread starts the program.
+//! script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
 //!
-//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the executor's
-//! session, and the host kills the whole session when it ends the executor. So the script's programs end with the executor.
+//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the session of
+//! this process, the executor. When the parent process ends the executor, it kills the whole session. So the script's programs end with the
+//! executor.
 
 use std::{
     io::{self, Read, Write},
@@ -44,7 +45,7 @@ struct Request {
     timeout_ms: Option<u64>,
 }
 
-/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or why there is no result.
+/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or the reason why there is no result.
 pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
     let request: Request = match serde_json::from_value(request) {
         Ok(request) => request,
@@ -102,7 +103,7 @@ fn end(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// The program is not reaped yet, so its number cannot belong to another group.
+/// Kills the program's process group. The program is not reaped yet, so its pid cannot have been reused as the id of another group.
 fn kill_group(child: &Child) {
     let _ = syscall::signal_group(child.id(), SIGKILL);
 }

@@ -59,8 +59,9 @@ pub fn describe(error: JsError, context: &mut Context) -> Trouble {
     trouble
 }
 
-/// For an undefined name, Boa reports a position that is too early: it points to the code that ran just before, in the same function.
-/// Undefined names are the most common mistake, so we search the source from that place on for the first occurrence of the name.
+/// Corrects the position in the error for an undefined name. Boa reports a position that is too early, namely that of the preceding code in
+/// the same function. Undefined names are the most common mistake, so the correction is worth the effort. We search the source for the
+/// name, starting at the reported position, and use the first match.
 fn place_unknown_name(trouble: &mut Trouble, context: &Context) {
     let word = trouble.message.strip_prefix("ReferenceError: ").and_then(|m| m.strip_suffix(" is not defined"));
     let first = trouble.stack.lines().next().unwrap_or_default();
@@ -94,8 +95,8 @@ fn own_lines(stack: &str) -> String {
     shown
 }
 
-/// Boa shows both the module's top level and unnamed functions as `<main> (file:line:column)`: keep only the place. If Boa
-/// does not know the place (`:?:?`), keep only the file.
+/// Simplifies a stack line. Boa shows both the module's top level and unnamed functions as `<main> (file:line:column)`, so we drop the name
+/// and keep only the location. If Boa does not know the line and column (`:?:?`), we keep only the file.
 fn without_name(line: &str) -> String {
     let line = line.replace(":?:?", "");
     match line.split_once("<main> (") {

@@ -1,29 +1,31 @@
-//! Measures how long a script has run, and decides when that is too long. This code runs in the host.
+//! Measures how long a script has run, and decides when that is too long. This code runs in the host, which is the parent of the child
+//! process that runs the script.
 //!
-//! bootstrap() may take half an hour, but nearly all of it is waiting: for machines, for a timer, for a person. So, except
-//! for the limit `whole`, time counts only while the script itself runs. The child reports when it starts to wait and when it continues. A
-//! script that runs and never reports a pause is in an endless loop.
+//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. So the
+//! limits count only the time in which the script is running. The exception is `Bounds::whole`, which limits the elapsed time. The child
+//! reports when it starts to wait and when it continues. If a script runs for too long without a pause, we assume that it is in an endless
+//! loop.
 //!
 //! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting must not count as an endless loop, so we
-//! measure the CPU time of the script's process. When detecting endless loops, wall time matters only if the script gets almost no CPU
-//! time.
+//! measure the CPU time of the script's process. A much longer limit in wall time covers the case that the script gets almost no CPU time.
 
 use std::time::{Duration, Instant};
 
-/// If a script runs without a pause for this many times `Bounds::busy` in wall time, the host stops it, however little CPU time it got.
+/// The wall-time limit for running without a pause is `Bounds::busy` multiplied by this factor. At that limit the host stops the script,
+/// however little CPU time the script got.
 const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Running without a pause, in CPU time.
+    /// How much CPU time the script may use without a pause.
     pub busy: Duration,
-    /// Running in total, in CPU time.
+    /// How much CPU time the script may use in total.
     pub total: Duration,
-    /// From start to end, in wall time. `None`: no limit.
+    /// How much wall time may pass from start to end. `None`: no limit.
     pub whole: Option<Duration>,
     /// Whether time in which the script waits for the host counts towards `whole`. In cluster.js it does, because a node answers within a
-    /// bounded time. In client.js it does not, because a person may take long to answer.
+    /// bounded time. In client.js it does not, because the host may be waiting for the user to answer a question.
     pub asking_counts: bool,
 }
 
@@ -34,7 +36,7 @@ pub enum Verdict {
     TooLong,
 }
 
-/// A stopwatch: time spent, and since when it runs.
+/// A stopwatch. `spent` is the time measured up to the last stop, and `since` is the last start if the watch is running.
 #[derive(Clone, Copy, Debug, Default)]
 struct Watch {
     spent: Duration,
@@ -84,7 +86,7 @@ impl Clock {
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
     }
 
-    /// The script runs, or the host has just sent it something that makes it run.
+    /// Call this when the script reports that it is running, or when the host has sent it a message that wakes it.
     pub fn handle_busy(&mut self, look: Look) {
         self.last = look;
         self.turn.get_or_insert(look);
@@ -168,7 +170,7 @@ mod tests {
         assert!(!clock.is_over(at(100, 27)));
         assert_eq!(clock.poll_deadline(), Some((start + MS(180), Verdict::Hung)));
         assert!(!clock.is_over(at(180, 43)) && clock.is_over(at(500, 107)));
-        // The script gets almost no CPU time: its process is stopped, or it sleeps where it cannot report that.
+        // The script gets almost no CPU time: its process is stopped, or it is blocked and cannot report the pause.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(599, 8)) && clock.is_over(at(600, 8)));
     }

@@ -1,8 +1,9 @@
 //! Runs cluster.js for a node: configure(), then its hooks and the functions that it registered.
 //!
-//! The executor may end between two calls. Then the functions that the script passed to `every` and `on` are lost. So the next call starts
-//! a new executor and evaluates the module again, which registers the functions again. The host ignores the console output and the
-//! declarations of this second evaluation. The host identifies each function by its number. So a script must register the same functions
+//! The script runs in a child process, the executor, and this code runs in the parent, the host. The executor may end between two calls.
+//! Then the functions that the script passed to `every` and `on` are lost. So the next call starts a new executor and evaluates the module
+//! again, which registers the functions again. The host ignores the console output and the declarations of this second evaluation. The host
+//! identifies each function by its position in the order of registration. So a script must register the same functions in the same order
 //! each time, or the host cannot call them.
 
 use std::{pin::Pin, time::Duration};
@@ -31,8 +32,8 @@ impl ScriptHost {
         ScriptHost { options, executor: None, file: Some(FILE.to_owned()), declared: None, exports: None }
     }
 
-    /// Evaluates the modules and calls init() and configure(). What they register replaces what was registered
-    /// before. Returns the name of the cluster that init() returned, and everything that was declared.
+    /// Evaluates the modules and calls init() and configure(). The functions that they register replace all earlier registrations. Returns
+    /// the name of the cluster that init() returned, and everything that was declared.
     pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
         let mut attempt = 0;
         loop {
@@ -112,7 +113,8 @@ impl ScriptHost {
         if self.state() == Some(State::Configured) {
             return Ok(());
         }
-        // In an executor that is loaded but not configured, the script may already have registered functions: start a new one.
+        // If the executor has loaded the module but has not finished configure(), the script may have registered some of its functions
+        // already. So start a new executor.
         self.make_fresh();
         let (_, declared) = self.configure_once(&quiet).await?;
         let known = self.declared.get_or_insert_with(|| declared.clone());
@@ -153,7 +155,8 @@ impl ScriptHost {
 const OTHER_REGISTRATIONS: &str = "it registers other functions than the last time (every, on): \
     the script executor has restarted meanwhile, and Disco finds the functions again by their order, so this order must always be the same";
 
-/// Drops the console output of a script that only registers its functions again: people have read it before.
+/// Drops the console output while a script is evaluated again to restore its registered functions. The first evaluation has already printed
+/// the same output.
 struct Quiet<'a>(&'a dyn HostOps);
 
 impl HostOps for Quiet<'_> {

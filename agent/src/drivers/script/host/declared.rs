@@ -1,5 +1,5 @@
-//! Reads what `configure()` declared. The host checks all of it again, because a user's script ran in the executor and may have tampered
-//! with the result.
+//! Reads what `configure()` declared. The executor (the child process that runs the script) has already validated the declarations. This
+//! process validates them again, because the user's script may have tampered with them.
 
 use serde_json::Value;
 
@@ -18,7 +18,7 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Declared {
     pub declaration: Declaration,
-    /// In the order in which they were registered; `None`: a timer that was stopped again.
+    /// In the order in which they were registered; `None` stands for a timer that the script has stopped.
     pub registrations: Vec<Option<RegistrationKind>>,
 }
 
@@ -26,7 +26,7 @@ impl Declared {
     /// `value` is the executor's answer to `configure`, `options` its answer to `init`.
     ///
     /// # Errors
-    /// A sentence that names the mistake.
+    /// A declaration is invalid. The message names the mistake.
     pub fn read(value: &Value, options: &Value) -> Result<Declared, String> {
         let mut declaration = Declaration { settings: settings(options), ..Declaration::default() };
         for (name, service) in value["services"].as_object().into_iter().flatten() {
@@ -66,8 +66,8 @@ fn certificates(value: &Value) -> Option<CertificateAuthority> {
     Some(CertificateAuthority::new(value["url"].as_str()?, value["root"].as_str().map(str::to_owned)))
 }
 
-/// Contains only the options that the script has set. `prelude.js` has already checked their types. The cluster's state checks later
-/// whether the numbers are allowed.
+/// Reads the cluster's settings from the options. The result contains only the settings that the script has set. `prelude.js` has already
+/// checked their types. The cluster's state checks later whether the numbers are allowed.
 fn settings(options: &Value) -> SettingsChange {
     let number = |field: &str| options.get(field)?.as_u64().and_then(|number| u32::try_from(number).ok());
     SettingsChange {
@@ -90,7 +90,7 @@ fn settings(options: &Value) -> SettingsChange {
             None => DnsProvider::People,
         }),
         certificates: options.get("certificates").and_then(certificates),
-        // Null means that nothing is posted any more.
+        // Null turns notifications off.
         notify: options.get("notify").map(|url| url.as_str().unwrap_or_default().to_owned()),
     }
 }

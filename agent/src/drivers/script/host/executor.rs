@@ -1,4 +1,5 @@
-//! The host's side of the executor process: starts it, exchanges frames with it, enforces time limits and cleans up after it.
+//! Controls the executor, which is the child process that runs a script. Starts the executor, exchanges messages (frames) with it, enforces
+//! time limits and cleans up after it.
 
 use std::{
     io::{self, Read},
@@ -41,9 +42,9 @@ pub enum State {
     /// No module is loaded yet.
     Fresh,
     Loaded,
-    /// ... and init() has returned its cluster.
+    /// The module is loaded, and init() has returned its cluster.
     Initialized,
-    /// ... and configure() has registered the functions that are called later.
+    /// In addition, configure() has registered the functions that are called later.
     Configured,
     Working,
 }
@@ -102,7 +103,8 @@ impl Executor {
             command.env_clear().envs(environment);
         }
         syscall::prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
-        // Do this before the spawn. If it failed after the spawn, no value would own the new process and end it.
+        // Do this before the spawn. If it failed after the spawn, we would return without an `Executor`, and nothing would end the new
+        // process.
         let socket = Async::new(own_end)?;
         Ok(Executor { child: command.spawn()?, ended: None, socket, decoder: Decoder::default(), state: State::Fresh })
     }
@@ -190,8 +192,8 @@ impl Executor {
         }
     }
 
-    /// Fails if the executor does not read in time. Its reader thread always reads, whatever the script does, unless the
-    /// process is stopped or dead.
+    /// Sends a frame, and fails if the executor does not read it in time. The executor has a separate thread that reads frames even while
+    /// the script is busy. So a timeout means that the process is stopped or dead.
     async fn send_in_time(&mut self, frame: &ToChild) -> Result<(), Ended> {
         let timeout = async {
             Timer::after(START_MAX).await;
@@ -237,15 +239,16 @@ impl Executor {
     fn end(&mut self) -> ExitStatus {
         *self.ended.get_or_insert_with(|| {
             let _ = self.child.kill();
-            // The script's programs are in the same session. We have not reaped the executor yet, so its number cannot belong
-            // to another session.
+            // The script's programs are in the same session. We have not reaped the executor yet, so its pid cannot have been reused as the
+            // id of another session.
             process::end_session(self.child.id());
             self.child.wait().unwrap_or_default()
         })
     }
 }
 
-/// A call may be dropped at any time, even during a start. Std's `Child` would leave the process running, so we end it here.
+/// The future of a call may be dropped at any time, even while the executor is starting. Dropping std's `Child` would leave the process
+/// running, so we end the process here.
 impl Drop for Executor {
     fn drop(&mut self) {
         self.end();

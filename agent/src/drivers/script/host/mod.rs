@@ -1,7 +1,8 @@
-//! The interface to scripts for the rest of the program: load a script, call its hooks, get a value or an error that people can use.
+//! The interface through which the rest of the program loads a script and calls its hooks (exported functions). Each call returns a value
+//! or an error message for the user.
 //!
-//! The executor process may end at any time (idle, killed, or crashed by its script). A call uses the running process, or
-//! starts a new one and evaluates the module again.
+//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, was killed, or was crashed by
+//! its script. A call uses the running process, or starts a new one and evaluates the module again.
 
 mod clock;
 mod cluster;
@@ -38,7 +39,7 @@ impl Exports {
     }
 }
 
-/// One script and, while there is one, the process that runs it.
+/// One script, and its executor process if one is running.
 pub struct ScriptHost {
     options: ScriptOptions,
     executor: Option<Executor>,
@@ -77,8 +78,9 @@ impl ScriptHost {
         self.load_again(Mode::Client, ops).await
     }
 
-    /// Calls the exported function `hook`. If the executor has ended meanwhile, this first evaluates the module again, and
-    /// calls init() again if its cluster is an argument. So scripts must keep their state in the cluster, not in variables.
+    /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
+    /// If the hook takes the cluster as an argument, it also calls init() again. So scripts must keep their state in the cluster, not in
+    /// variables.
     ///
     /// Returns the hook's result as JSON; for `init`, the options of its cluster.
     ///
@@ -287,8 +289,8 @@ impl Drop for ScriptHost {
 
 /// Turns a dead executor's exit status and its output on stderr into an error.
 fn exit_reason(place: Place, status: ExitStatus, words: String, limit_bytes: u64) -> Break {
-    // These are the texts of Rust's errors when memory runs out. The allocator prints the first and the last; a collection that gets too
-    // large prints the second.
+    // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a collection that gets too large, and the other
+    // two come from the allocator.
     let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"].iter().any(|sign| words.contains(sign));
     Break::Error(match status.signal() {
         None if status.success() => return Break::Idled,

@@ -14,8 +14,8 @@ use crate::{
 
 /// The functions that the caller provides for the script.
 pub trait HostOps {
-    /// `op`: `cluster.scale`, `key.get`, `ask`, …; `args`: `{ cluster: options, … }`. The text of an error becomes the
-    /// message of the script's exception.
+    /// Carries out an operation for the script. `op` is its name, like `cluster.scale`, `key.get` or `ask`. `args` is an object like `{
+    /// cluster: options, … }`. The text of an error becomes the message of the script's exception.
     fn call<'a>(&'a self, op: &'a str, args: Value) -> Pin<Box<dyn Future<Output = Result<Value, String>> + 'a>>;
     /// Prints a line of the script's console; `level`: log, info, warn, error, debug.
     fn console(&self, level: &str, text: &str);
@@ -50,21 +50,22 @@ impl ScriptOptions {
 /// The limits of a script; the defaults are in `model/limits.rs`.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Memory in addition to what the bare executor needs.
+    /// How much memory the script may use, in addition to what the executor (the process that runs it) needs without a script.
     pub memory_bytes: u64,
-    /// Running without a pause.
+    /// How much CPU time the script may use without a pause.
     pub busy: Duration,
-    /// Running in total, per hook.
+    /// How much CPU time one hook may use in total.
     pub total: Duration,
-    /// Loading, and init(): from start to end. In client.js, time in which the script waits for the host does not count.
+    /// How much wall time loading the module may take. The same limit applies to init(). In client.js, time in which the script waits for
+    /// the host does not count.
     pub init: Duration,
-    /// configure() of cluster.js, from start to end.
+    /// How much wall time configure() of cluster.js may take.
     pub configure: Duration,
-    /// The other hooks of cluster.js, from start to end.
+    /// How much wall time each other hook of cluster.js may take.
     pub hook: Duration,
     /// The executor exits after this long without work.
     pub idle: Duration,
-    /// How many programs `run` may run at the same time.
+    /// How many programs the script may have running through `run()` at the same time.
     pub commands_max: usize,
 }
 

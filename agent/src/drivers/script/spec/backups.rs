@@ -41,7 +41,7 @@ fn volume(fields: &Fields) -> Result<Backup, String> {
     Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
 }
 
-/// `None`: "wait".
+/// Reads the option `on_loss`. Returns the delay in milliseconds before a lost volume is restored, or `None` for the value "wait".
 fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
     if value == "wait" {
         return Ok(None);
@@ -79,8 +79,8 @@ fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
     let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\" or like \"s3://bucket/folder\"")?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
     let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-    // If `key` is a plain string, it may be the secret key itself, so no error message may show it. It becomes the empty name here, which
-    // `Backups::check` refuses.
+    // `key` must have the form `secret("name")`. If the user wrote a plain string instead, that string may be the secret key itself, so no
+    // error message may show it. We replace the string with an empty name, which `Backups::check` refuses.
     let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
     Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
 }

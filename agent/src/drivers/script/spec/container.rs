@@ -1,4 +1,4 @@
-//! The image that each copy runs, and how its container differs from the defaults.
+//! Reads the container fields of a service's spec: the image that the service's tasks run, and the container's options.
 
 use std::collections::BTreeMap;
 

@@ -10,7 +10,8 @@ const DURATION_MS_MAX: f64 = 3650.0 * 86_400_000.0;
 /// Messages show at most this much of a wrong value.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// An object, and its path in the spec: empty (the spec itself), or like `stop.`.
+/// An object inside a service's spec, with the path that error messages use for it. The path is a prefix like `stop.`, and is empty for the
+/// spec itself.
 pub struct Fields<'a> {
     values: &'a Map<String, Value>,
     path: String,
@@ -89,7 +90,7 @@ pub fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a st
     found.copied().ok_or_else(|| format!("`{at}` must be one of {}, not {}", listed.join(", "), shown(value)))
 }
 
-/// Milliseconds.
+/// Reads a duration, and returns it in milliseconds.
 pub fn duration(at: &str, value: &Value) -> Result<u64, String> {
     let ms = value.as_f64().or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64)).filter(|ms| (0.0..=DURATION_MS_MAX).contains(ms));
     ms.map(|ms| ms.round() as u64)

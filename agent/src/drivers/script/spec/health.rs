@@ -1,4 +1,4 @@
-//! Reads the field `health` of a service's spec: how the node finds out whether a copy works.
+//! Reads the field `health` of a service's spec: how the node finds out whether a task of the service is healthy.
 
 use serde_json::Value;
 
@@ -65,7 +65,7 @@ fn command(at: &str, value: &Value) -> Result<Check, String> {
     Ok(Check::Command(command))
 }
 
-/// `:8080/health`, or `/health` on the first TCP port of the service.
+/// Reads an HTTP check like `:8080/health` or `/health`. Without a port, the check uses the first TCP port of the service.
 fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<Check, String> {
     let written = text(at, value)?;
     let wrong = || format!("`{at}` must be a path like \"/health\" or a port and a path like \":8080/health\", not {}", shown(value));

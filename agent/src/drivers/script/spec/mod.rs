@@ -1,7 +1,8 @@
 //! Parses and strictly validates the services and keys that a script declares.
 //!
-//! An unknown field is probably a typo, which would be hard to find if we ignored it: refuse it by name. Also refuse fields that only later
-//! versions support. The executor checks each spec during the script's call, so that the error names the script's line. The host checks the
+//! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
+//! So we refuse the field, and name it in the error. We also refuse fields that only later versions support. The child process that runs
+//! the script checks each spec during the script's call, so that the error points to the script's line. The parent process then checks the
 //! spec again. Each part of a spec has its own file.
 
 mod after;
@@ -29,7 +30,7 @@ use crate::model::{
     service::{self, ServiceSpec},
 };
 
-/// The fields that every service may have. `container::KNOWN` has those of services with an image.
+/// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
 const KNOWN: &[&str] = &[
     "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
     "links", "external", "schedule", "public",

@@ -7,8 +7,9 @@ use crate::model::service::{PortSpec, ServiceSpec};
 
 const PORTS_MAX: usize = 64;
 
-/// Call this after the environment was read: a service with ports cannot set `PORT` itself. In a container it can, because the port inside
-/// the container is the declared one.
+/// Call this after `env` was read, because this function also checks `env.PORT`. A service with ports must not set `PORT`, because the node
+/// sets it to the port that it assigns. A service with an image may set `PORT`, because inside a container the program listens on the
+/// declared port.
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.ports = fields.read("ports", ports)?.unwrap_or_default();
     let sets_port = spec.env.contains_key("PORT") || spec.env_secrets.iter().any(|secrets| secrets.contains_key("PORT"));
@@ -26,8 +27,8 @@ fn ports(at: &str, value: &Value) -> Result<Vec<PortSpec>, String> {
     }
     let ports = items.iter().enumerate().map(|(i, item)| port(&format!("{at}[{i}]"), item)).collect::<Result<Vec<_>, _>>()?;
     for (i, one) in ports.iter().enumerate() {
-        // A task has one port of the node for each declared port, so a TCP and a UDP port can have the same number only if they also have
-        // the same `public` port.
+        // A task maps each declared port number to exactly one port of the node, regardless of the protocol. So a TCP port and a UDP port
+        // can share a number only if both declare the same `public` port.
         let is_other_protocol = |other: &PortSpec| other.udp != one.udp && other.public.is_some() && other.public == one.public;
         if ports[..i].iter().any(|other| other.port == one.port && !is_other_protocol(other)) {
             return Err(format!("`{at}` has port {} twice", one.port));

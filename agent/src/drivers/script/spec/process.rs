@@ -1,4 +1,4 @@
-//! Reads the fields that describe the process of each copy: its program, folder, user and environment, and how to stop it.
+//! Reads the fields that describe the process of each task of a service: its program, folder, user and environment, and how to stop it.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::model::{
 };
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    // An image names a program itself, and an external service has none.
+    // `command` is optional in two cases: an image has a default command, and an external service runs no program.
     let has_image = fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
     match fields.get("command") {
         Some(command) => {

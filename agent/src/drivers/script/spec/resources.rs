@@ -13,7 +13,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Bytes.
+/// Reads a size, and returns it in bytes.
 pub fn size(at: &str, value: &Value) -> Result<u64, String> {
     const KIB: f64 = 1024.0;
     const UNITS: [(&str, f64); 4] = [("KiB", KIB), ("MiB", KIB * KIB), ("GiB", KIB * KIB * KIB), ("TiB", KIB * KIB * KIB * KIB)];
@@ -24,7 +24,7 @@ pub fn size(at: &str, value: &Value) -> Result<u64, String> {
         .ok_or_else(|| format!("`{at}` must be a size like \"64MiB\" or a number of bytes, not {}", shown(value)))
 }
 
-/// Thousandths of a core.
+/// Reads a number of cores, and returns it in thousandths of a core.
 fn cpus(at: &str, value: &Value) -> Result<u32, String> {
     let milli = value.as_f64().map(|cpus| (cpus * 1000.0).round()).filter(|milli| (1.0..=CPUS_MAX * 1000.0).contains(milli));
     milli.map(|milli| milli as u32).ok_or_else(|| format!("`{at}` must be a number of cores like 0.5 or 2, not {}", shown(value)))

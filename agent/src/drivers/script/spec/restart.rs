@@ -1,4 +1,4 @@
-//! Reads the field `restart` of a service's spec: what happens when a copy ends by itself.
+//! Reads the field `restart` of a service's spec: what happens when one of its tasks ends by itself.
 
 use serde_json::Value;
 

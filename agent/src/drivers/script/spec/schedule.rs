@@ -10,7 +10,7 @@ use std::{fs, path::Path};
 
 /// Where Linux systems have the files of the package `tzdata`.
 const ZONES: &str = "/usr/share/zoneinfo";
-/// Files of time zones with a yearly rule list the changes of the clock up to 2037 at most (zic(8)).
+/// The end of the year 2037, in Unix time. If a time zone follows a yearly rule, its file lists no clock changes after this time (zic(8)).
 const LISTED_UNTIL_S: i64 = 2_145_916_800;
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
@@ -58,8 +58,8 @@ fn zone(name: &str) -> Result<DeclaredZone, String> {
     Ok(DeclaredZone { name: name.to_owned(), rule })
 }
 
-/// The last line of a time zone file (RFC 9636). `None`: there is none, or the file lists changes of the clock that the rule does not
-/// contain.
+/// Returns the yearly rule, which is the last line of a time zone file (RFC 9636). Returns `None` if the file has no rule. Also returns
+/// `None` if the file lists clock changes after 2037, because this shows that the rule does not describe all changes.
 fn rule(file: &[u8]) -> Option<String> {
     // The file has two parts with a header each. The first part is for old programs, with times of 4 bytes.
     let count = |header: usize, number: usize| {
@@ -113,7 +113,7 @@ mod tests {
         }
     }
 
-    /// A file with the changes at these times (in seconds) and this rule.
+    /// Builds a time zone file with this rule and with clock changes at these times (in seconds).
     fn file(changes: &[i64], rule: &str) -> Vec<u8> {
         let header = |count: usize| {
             let counts = [0, 0, 0, u32::try_from(count).expect("few"), 1, 4];

@@ -1,4 +1,4 @@
-//! Values that are a text or `secret("name")`.
+//! Reads values in a service's spec that may be either a plain string or `secret("name")`.
 
 use std::collections::BTreeMap;
 

@@ -1,4 +1,4 @@
-//! Reads the field `update` of a service's spec: how newer copies replace older ones.
+//! Reads the field `update` of a service's spec: how tasks of a new version replace those of the old version.
 
 use super::fields::{Fields, boolean, duration, integer, one_of};
 use crate::model::{
@@ -8,7 +8,8 @@ use crate::model::{
 };
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    // A declared health check is a reliable sign that a version does not work.
+    // Roll back by default only if the service declares a health check, because a failing check reliably shows that a version does not
+    // work.
     spec.update.rollback = spec.health.as_ref().and_then(|health| health.check.as_ref()).is_some_and(|check| *check != Check::Off);
     let Some(update) = fields.inner("update", &["order", "parallel", "rollback", "deadline"], &[])? else { return Ok(()) };
     let order = update.read("order", |at, value| one_of(at, value, &["start-first", "stop-first"]))?;

@@ -1,8 +1,8 @@
 # Functions for programs that answer HTTP. socat runs such a program for each connection. The program's
 # standard input and output are the connection.
 
-# serve PORT: replaces this program by a server that runs it again, with the argument `answer`, for each connection. Without -t, socat
-# gives up half a second after the end of the request.
+# serve PORT: replaces this process with a socat server. For each connection, the server runs this script again with the argument `answer`.
+# Without -t, socat would close the connection half a second after the end of the request.
 serve() { exec socat -t 30 "TCP4-LISTEN:$1,fork,reuseaddr,backlog=128" "EXEC:$0 answer"; }
 
 # Reads a request. Sets $request to its method and path, and $body.

@@ -1,9 +1,10 @@
 //! Decides on the leader when each project's script hooks are called.
 //!
-//! Executor processes run the scripts, outside of this module. Hooks run one at a time, so that usually only one executor exists. If a hook
-//! takes longer than one turn (`SCRIPT_TURN_MS`), the next project's hook starts beside it. So a script that loops or waits for minutes
-//! delays the other projects by only one turn. Questions from people have their own turns, see `questions.rs`. Each change by a script
-//! contains the term in which the script ran, so that the script of a former leader cannot change anything.
+//! Executor processes run the scripts, outside of this module. A hook is a function of a project's `cluster.js`. Hooks run one at a time,
+//! so that usually only one executor exists. If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's hook starts beside
+//! it. So a script that loops or waits for minutes delays the other projects by only one turn. Questions from users (such as `disco plan`)
+//! take turns separately, see `questions.rs`. Each change by a script contains the term in which the script ran, so that the script of a
+//! former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
 
 mod json;
@@ -30,8 +31,8 @@ pub(super) struct Scripting {
     term: Option<u64>,
     /// The newest event from before this term.
     event_before: u64,
-    /// One for each project, in the order of `State::projects`.
-    /// When this node no longer leads: only the projects whose `follower` hooks must still run.
+    /// One timetable for each project, in the order of `State::projects`. After this node has stopped leading, the list keeps only the
+    /// projects whose `follower` hooks must still run.
     timetables: Vec<Timetable>,
     /// Index of the timetable whose hook ran last: the search for the next hook starts after it.
     last: usize,
@@ -89,7 +90,7 @@ impl Replica {
     }
 
     fn begin_script_term(&mut self, term: Option<u64>) {
-        // Scripts get the events of this term only; its first event is `leader`.
+        // Scripts get only the events of this term. The first event of a term is named `leader`.
         let first = self.state.events.iter().rev().find(|e| e.name == "leader").map_or(self.state.next_event, |e| e.id);
         let unfinished = self.script.timetables.iter().any(|timetable| timetable.running.is_some());
         self.script = Scripting { term, event_before: first.saturating_sub(1), ids: self.script.ids, ..Scripting::default() };
@@ -98,7 +99,7 @@ impl Replica {
         }
     }
 
-    /// Gives up all running calls. Only the `follower` hooks remain to be called, with the old term.
+    /// Abandons all running calls. Only the `follower` hooks remain to be called, with the old term.
     fn end_script_term(&mut self, old: u64) {
         let script = std::mem::take(&mut self.script);
         self.script.ids = script.ids;
@@ -131,7 +132,7 @@ impl Replica {
         }
     }
 
-    /// Ends the executors of a project's script. If an executor was answering a person's question, the question is queued again.
+    /// Ends the executors of a project's script. If an executor was answering a user's question, the question is queued again.
     fn end_executors(&mut self, project: Project) {
         let interrupted = self.script.answering.extract_if(.., |running| running.request.project == project);
         for question in interrupted.map(|running| running.request).collect::<Vec<_>>() {
@@ -182,8 +183,8 @@ impl Replica {
         let stay = script.is_some_and(|script| script.applied == modules.version);
         let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
         if !stay {
-            // For new modules, the registries are asked again. If a registry does not answer, a service keeps its present image, which
-            // `disco service update` may have chosen.
+            // For new modules, image names are resolved again at their registries. If a registry does not answer, a service keeps its
+            // present image, which `disco service update` may have chosen.
             by_name.extend(self.state.images_of_services(&project));
         }
         let images = KnownImages {
@@ -207,7 +208,7 @@ impl Replica {
             return self.answer_question(question, outcome);
         }
         let is_called = |timetable: &Timetable| timetable.running.as_ref().is_some_and(|running| running.id == id);
-        // Ignore the result of any other call, because that call was given up.
+        // Ignore the result of any other call, because that call was abandoned.
         let Some(at) = self.script.timetables.iter().position(is_called) else { return };
         self.with_timetable(at, |replica, timetable| replica.hook_ended(timetable, outcome));
         // After a term, keep only projects whose `follower` hooks are not finished.

@@ -1,4 +1,5 @@
-//! Requests from people that a project's script must answer: what `disco apply` would change, or the value of an expression.
+//! Handles questions, which are user requests that a project's script must answer: what `disco apply` would change, or the value of an
+//! expression.
 //!
 //! A project answers one such question at a time. A question to another project waits for at most one turn (`SCRIPT_TURN_MS`).
 
@@ -25,7 +26,7 @@ pub(super) struct Question {
     pub ticket: Ticket,
     pub project: Project,
     hook: Hook,
-    /// The modules to plan with. An expression is evaluated with the modules in force.
+    /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
     modules: Option<Arc<ModuleSet>>,
 }
 
@@ -109,7 +110,7 @@ impl Replica {
         self.reply(question.ticket, answer);
     }
 
-    /// The files and folders beside cluster.js that the declaration names, but that are missing from the file list in its modules.
+    /// The files and folders beside cluster.js that the declaration refers to, but that the list of files in the modules does not contain.
     fn missing_files(&self, project: &Project, declared: &Declaration) -> Vec<WantedFiles> {
         let written = local_files::written(declared.services.values());
         let has_volume = |path: &str| self.state.volume(&project.full_name(&local_files::volume_name(path))).is_some();

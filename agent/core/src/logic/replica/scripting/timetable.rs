@@ -1,8 +1,8 @@
 //! Decides which calls of one project's script are due, and handles their results.
 //!
-//! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed
-//! keys call the functions that `configure` registered. If a call fails, people see the error; `configure`, `leader` and timers run
-//! again later.
+//! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed keys
+//! call the functions that `configure` registered. If a call fails, the status shows the error. `configure`, `leader` and timers run again
+//! later.
 
 use super::{Running, json};
 use crate::{
@@ -46,7 +46,7 @@ pub(super) struct Timetable {
     /// Consecutive failures of the hooks that must succeed once (`configure`, `leader`), and when to try again.
     failures: u32,
     retry_at: u64,
-    /// The hook that caused the error that people see: its success clears the error.
+    /// The hook that caused the error in the status. The error is cleared when this hook succeeds.
     failing: Option<Hook>,
     registered: Vec<Registration>,
     /// When each `every` timer is due next, and its consecutive failures.
@@ -159,7 +159,7 @@ impl Replica {
         timetable.queue.push_back(hook);
     }
 
-    /// `configure` or `leader`, if it is due now: they run before all queued calls.
+    /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
     pub(super) fn due_once(&self, timetable: &Timetable) -> Option<Hook> {
         let (term, set) = (self.script.term?, timetable.loaded.as_ref()?);
         if self.now.mono < timetable.retry_at {
@@ -209,7 +209,7 @@ impl Replica {
             timetable.timers.remove(number);
         }
         if hook == Hook::Configure {
-            // Earlier failures belong to a script that is no longer in force.
+            // Earlier failures belong to a script that is no longer loaded.
             timetable.failing = None;
         }
         match hook {
@@ -255,8 +255,8 @@ impl Replica {
     fn declare(&mut self, timetable: &mut Timetable, version: u64, declaration: Declaration) {
         let bytes = codec::encode(&declaration).len();
         if bytes > DECLARATION_BYTES_MAX {
-            // The declaration is too large for the log. The proposal would be refused and repeated, but people would not see why. So report
-            // the error here.
+            // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
+            // report the error here.
             let why = format!("the declaration has {bytes} bytes, but at most {DECLARATION_BYTES_MAX} are allowed");
             return self.cannot_declare(timetable, why);
         }

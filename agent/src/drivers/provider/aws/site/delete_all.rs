@@ -19,9 +19,9 @@ impl AwsProvider {
         Ok(!listed.is_empty())
     }
 
-    /// Removes everything except the security groups, and calls `tell` for each thing removed. Returns true if nothing is
-    /// left that costs money. `names_role`: a person named the nodes' role, so the caller may lack the permission to look
-    /// at roles.
+    /// Removes everything except the security groups, and calls `tell` for each thing removed. Returns true if nothing is left that costs
+    /// money. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials may lack
+    /// the permission to read roles.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -48,8 +48,9 @@ impl AwsProvider {
         Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
     }
 
-    /// Even if a person named a role, we may have created our own role earlier, so look for it. If the caller lacks the permission to look
-    /// for it, we have created none.
+    /// Removes the role and the instance profile that we created. Even if the user has configured another role, we may have created ours
+    /// earlier, so look for it. If the credentials lack the permission to look, they cannot have created a role either, so ignore that
+    /// error.
     fn remove_own_profile(&self, names_role: bool) -> Result<bool, ProviderError> {
         match self.remove_profile() {
             Err(error) if names_role && error::is_denied(&error) => Ok(false),
@@ -78,7 +79,7 @@ impl AwsProvider {
     }
 
     /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to them. A group
-    /// cannot be deleted while it is in use. Other users, for example load balancers, are not found.
+    /// cannot be deleted while it is in use. Other kinds of resource that use a group, for example load balancers, are not found.
     ///
     /// # Errors
     /// A request to AWS failed.

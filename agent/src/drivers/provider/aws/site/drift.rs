@@ -1,4 +1,4 @@
-//! Finds what others have changed in the cluster's AWS resources, and repairs it.
+//! Finds and repairs drift: changes that were made to the cluster's AWS resources outside of Disco.
 
 use super::{
     super::{AwsProvider, error::aws_error, parameter, tags},
@@ -30,7 +30,7 @@ pub fn drift(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> R
     Ok(changes(provider, parameters)?.into_iter().map(|change| change.drift).collect())
 }
 
-/// Repairs what can be repaired, and returns the differences that are gone.
+/// Repairs what can be repaired, and returns the differences that it has repaired.
 pub fn repair(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
     let mut repaired = Vec::new();
     for Change { drift, repair } in changes(provider, parameters)? {
@@ -65,8 +65,9 @@ fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Res
             if !group.ingress.contains(&between) {
                 add(what(), format!("does not let nodes reach each other at port {PORT}"), Repair::OpenBetweenNodes(group.id.clone()));
             }
-            // The user may open any port except SSH to chosen addresses, and may open the nodes' port to all addresses. Other single ports
-            // that are open to all addresses are left to `change_ports`, which closes them if no service needs them.
+            // Three kinds of rule are accepted. The first kind opens ports other than SSH to specific addresses. The second kind opens the
+            // nodes' port to any address. The third kind opens a single port to all addresses, as services need. `change_ports` manages
+            // this third kind, and closes the port if no service needs it.
             let is_fine = |rule: &Rule| {
                 let is_chosen = !is_for_everybody(rule) && !rule.lets_in_tcp(SSH);
                 is_chosen || *rule == Rule::tcp(PORT, rule.peer.clone()) || service_port(rule).is_some()

@@ -1,4 +1,4 @@
-//! The key to log in to the first machine, and what the machines themselves may do in AWS.
+//! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
 
 use super::super::{AwsProvider, error::aws_error, parameter, tags};
 use crate::drivers::provider::ProviderError;
@@ -39,8 +39,9 @@ impl AwsProvider {
         Ok(found.into_iter().next())
     }
 
-    /// Creates the instance profile that a node needs when it leads. It allows launching machines with these parameters, starting, stopping
-    /// and ending those of this cluster, and moving its address. Its other permissions only read.
+    /// Creates the instance profile that a node needs when it leads. The profile allows launching machines with these parameters. It also
+    /// allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other permissions
+    /// are read-only.
     pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);
@@ -67,7 +68,8 @@ impl AwsProvider {
         put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
     }
 
-    /// If the profile exists already, an earlier delivery of this same request created it, and its answer was lost.
+    /// Creates the instance profile. A "duplicate" error means that this request was retried after its first answer was lost, so the
+    /// function returns the existing profile.
     fn make_profile(&self, name: &str) -> Result<InstanceProfile, Error> {
         match self.client.create_instance_profile(name, &self.own_tags()) {
             Err(error) if error.is_duplicate() => self.client.instance_profile(name)?.ok_or(error),

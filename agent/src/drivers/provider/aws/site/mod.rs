@@ -1,8 +1,7 @@
 //! What a cluster has in AWS besides its machines: a key pair, a security group, a public address, a role.
 //!
-//! `disco` creates these resources. It finds each one again by our tags or by its name, so creating one twice gives only
-//! one. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is
-//! forgotten.
+//! `disco` creates these resources. It finds each one again by our tags or by its name, so repeating the creation does not produce a
+//! duplicate. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is forgotten.
 
 mod delete_all;
 mod drift;
@@ -18,7 +17,7 @@ use crate::{drivers::provider::ProviderError, model::instance::parameter::SPOT};
 use sigv4_ec2::{Architecture, Image};
 use std::collections::BTreeMap;
 
-/// Two vCPUs and 1 GiB for about six dollars a month. Our limits for memory use are made for this type.
+/// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for this instance type.
 pub const INSTANCE_TYPE: &str = "t4g.micro";
 /// The size that Ubuntu's images need.
 pub const DISK_GIB: u32 = 8;

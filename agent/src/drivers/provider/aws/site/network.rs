@@ -40,8 +40,8 @@ impl PortChanges {
 }
 
 impl AwsProvider {
-    /// The cluster's security group, if there is one. Names are unique, but several groups may have our tag: take the one
-    /// with the smallest id, so that every caller finds the same one.
+    /// The cluster's security group, if there is one. Several groups with different names may have our tag. In that case, this function
+    /// takes the group with the smallest id, so that every caller finds the same group.
     pub(in super::super) fn group(&self) -> Result<Option<SecurityGroup>, ProviderError> {
         let found =
             self.client.describe_security_groups(&[], &[self.cluster_filter()]).map_err(|e| aws_error("look for the security group", e))?;
@@ -102,7 +102,7 @@ impl AwsProvider {
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only to install the first node, and for a takeover.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, and to take over an existing cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
         self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open port 22", e))

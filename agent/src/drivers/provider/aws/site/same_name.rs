@@ -1,4 +1,4 @@
-//! Finds a cluster by its name, and gets access to its machines with nothing but the rights of the AWS account.
+//! Finds a cluster by its name, and gets access to its machines using only the credentials of the AWS account.
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},
@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 impl AwsProvider {
     /// Finds the other clusters in the region that have the same name as this one and still have a machine that is not terminated.
     ///
-    /// The search begins with security groups, because the role of a node cannot create or tag one.
+    /// The search begins with security groups, because their tags can be trusted: the nodes' IAM role cannot create or tag a security
+    /// group, so a compromised node cannot fake one.
     pub fn others_with_this_name(&self) -> Result<Vec<ClusterId>, ProviderError> {
         let wrong = |error| aws_error("look for clusters with the same name", error);
         let tagged = [Filter::new("tag-key", [tags::CLUSTER])];

@@ -1,4 +1,6 @@
-//! Passes on connections between two networks. Each thread of the relay runs this once: new sockets are in the network of the thread.
+//! Forwards connections between the container's network namespace and the node's. Each of the relay's two threads is in one of these
+//! namespaces, and runs `pass_on` with listening sockets from the other namespace. The outgoing sockets that a thread creates belong to the
+//! thread's own namespace.
 
 use super::{datagrams, target::Target};
 use async_io::Timer;
@@ -55,7 +57,7 @@ async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<
         let connection = async move {
             let _place = place;
             if connect(&visitor, target).await.is_err() {
-                // Reset the connection: the visitor must not take the failure for an empty answer.
+                // Reset the connection: the client must not mistake the failure for an empty answer.
                 let _ = set_socket_linger(visitor.get_ref(), Some(Duration::ZERO));
             }
         };

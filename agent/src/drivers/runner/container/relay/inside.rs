@@ -13,12 +13,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket},
 };
 
-/// The container's address. All containers without root have the same one: their networks are not connected.
+/// The container's address. All rootless containers have the same address. This causes no conflict, because their networks are not
+/// connected.
 pub const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
 /// The address of the node, and of a name server, as the container sees it.
 pub const GATEWAY: Ipv4Addr = veth::GATEWAY;
 
-/// Loopback addresses that stay in the container: 127.0.0.0/10. Nodes of a cluster on one machine have higher ones.
+/// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the relay, because the nodes of a local
+/// cluster use them.
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.

@@ -1,12 +1,13 @@
-//! The network of a container on a node that is not root.
+//! The network of a container on a node that does not run as root.
 //!
-//! An ordinary user may make a network for a container, but may not connect it with the network of the node. So a process beside the
-//! container passes on its connections: the relay. A socket stays in the network in which it was made, even if a process in another network
-//! uses it. So the relay has one thread in each of the two networks, and each thread gets the listening sockets of the other network:
+//! An ordinary user may make a network for a container, but may not connect it with the network of the node. So a process outside the
+//! container, the relay, forwards the container's connections. A socket stays in the network in which it was made, even if a process in
+//! another network uses it. So the relay has one thread in each of the two networks, and each thread gets the listening sockets of the
+//! other network:
 //!
 //! - The thread in the container's network accepts connections at the ports of the node, and connects them with the ports of the container.
-//! - The thread in the node's network accepts all connections that the container opens to other addresses (`inside`), and opens them from
-//!   the node.
+//! - The thread in the node's network accepts all connections that the container opens to other addresses (`inside`), and makes the same
+//!   connections from the node's network.
 //!
 //! The relay ends together with the container.
 
@@ -63,7 +64,7 @@ pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Resul
 /// The work of the relay. Ends the process when the container has ended.
 ///
 /// # Errors
-/// The network cannot be connected. The text is for people.
+/// The network cannot be connected. The error is a message for the user.
 pub fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, String> {
     if let Fork::Parent { .. } = syscall::fork().map_err(cannot("start the relay"))? {
         exit(0);
@@ -117,7 +118,7 @@ fn open(port: &RelayPort) -> Result<Way, String> {
     })
 }
 
-/// The reason why an ordinary user cannot open a port with a low number, and what helps.
+/// Builds the message that explains why an ordinary user cannot open a port below 1024, and how to fix that.
 pub fn only_root(port: u16) -> String {
     format!(
         "only root can open port {port} of this machine: choose a port above 1023 (`public: 8080`), or allow it with \
@@ -130,7 +131,7 @@ fn enter(container: impl AsFd, namespace: ThreadNameSpaceType) -> Result<(), Str
         .map_err(|error| cannot("enter the container's network")(io::Error::from(error)))
 }
 
-/// Takes away from this thread the rights that it has in the container's user namespace.
+/// Drops the capabilities that this thread has in the container's user namespace.
 fn give_up_rights() -> Result<(), String> {
     let none = CapabilitySet::empty();
     let rights = CapabilitySets { effective: none, permitted: none, inheritable: none };

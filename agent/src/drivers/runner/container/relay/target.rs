@@ -35,7 +35,7 @@ impl Target {
     pub fn fixed(self) -> SocketAddr {
         match self {
             Target::Inside(port) => port,
-            // Read it each time: a laptop gets other name servers in another network.
+            // Read the file each time, because the name servers change, for example when a laptop moves to another network.
             Target::NameServer | Target::Outside { .. } => name_server(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
         }
     }
@@ -51,7 +51,7 @@ fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
     match wanted.ip() {
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
         _ if wanted.port() == NAMES => Some(Target::NameServer.fixed()),
-        // An unspecified address would lead to services that listen on 127.0.0.1 only.
+        // Refuse if `host` is unspecified (0.0.0.0). Connecting to that address would reach services that listen only on 127.0.0.1.
         _ => (!host.is_unspecified()).then(|| SocketAddr::new(host, wanted.port())),
     }
 }
