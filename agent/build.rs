@@ -1,8 +1,8 @@
 //! Adds the git commit and the target platform to the program's version string.
 //!
 //! The version string does not depend on the time or the folder of the build, so a commit always builds to the same bytes. The commit comes
-//! from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A build for tests
-//! names no commit, because Cargo would otherwise rebuild the program after every commit.
+//! from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A test build does
+//! not include the commit, because Cargo would otherwise rebuild the program after every commit.
 
 use std::{
     env, fs,

@@ -1,5 +1,5 @@
 // The API that scripts can use in this version of Disco. `disco` runs client.js on your machine, and the cluster's leader runs cluster.js.
-// A note like (client.js) marks a feature that only one of them has. Later versions add to this API.
+// A note like (client.js) marks a feature of that script only. Later versions add to this API.
 // Scripts are ECMAScript modules. The names below are globals; `import { Cluster } from "disco"` gives the same ones
 // (or `{ Cluster } from "@disco/cluster"`, `{ Provider } from "@disco/provider"`).
 // A script may import other files of its own folder by relative name.
@@ -93,7 +93,7 @@ interface AwsOptions {
   profile?: string;
   /** the URL of an EC2 service to use instead of Amazon's, for tests */
   endpoint?: string;
-  /** the name of an instance profile of yours, with which nodes may launch machines; default: `disco` makes one */
+  /** the name of your own instance profile that lets nodes launch machines; default: `disco` makes one */
   role?: string;
   /**
    * your own network (VPC), and the subnet for all nodes; default: the account's default network. The subnet must give machines a public
@@ -139,9 +139,9 @@ declare class Cluster {
     certificates?: "letsencrypt" | "staging" | string | { url: string; root?: string };
     /**
      * Who sets the DNS records of public names. By default, you set them yourself, and `null` returns to this default. With "route53", the
-     * cluster sets them in Route 53. With functions, the cluster calls your functions to set them.
+     * cluster sets them in Route 53. You can also pass functions, which the cluster calls.
      * `addresses` gets a name and all its addresses. `text` gets a name and the texts of its TXT records; only wildcard names need it. An
-     * empty list means that the records must be deleted. Both functions must resolve only when the DNS provider's servers have the records
+     * empty list means that the records must be deleted. Neither function may resolve before the DNS provider's servers have the records
      * (docs/public.md). (cluster.js)
      */
     dns?: null | "route53" | ((name: string, addresses: string[]) => Promise<void>)
@@ -222,7 +222,7 @@ declare class Cluster {
    * `to`: "node" (default) for another node, or an S3 bucket.
    * `endpoint`: the URL of the S3 service; default: Amazon's service in `region`. `region`: default "us-east-1".
    * `key`: a secret that contains ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3").
-   * `rate`: the most bytes a second for each copy; default "20MiB".
+   * `rate`: the speed limit of each copy, in bytes/s; default "20MiB".
    * `keep`: copies are kept at least this long, and up to twice as long; default "60d", from "1d" to "366d".
    */
   backups(options: { to?: "node" | `s3://${string}`; endpoint?: string; region?: string; key?: Secret; rate?: Size; keep?: Duration }): void;
@@ -263,8 +263,8 @@ type EventName =
 interface ClusterEvent { id: number; at: number; name: EventName; subject: string; text: string }
 
 /**
- * `disco node ls --json` prints the same objects. `joined_ms`: when the node joined; `since_ms`: when it got its present state; `reason`:
- * why it is lost or unreachable. An unreachable node runs and can connect to other nodes, but they cannot connect to it.
+ * `disco node ls --json` prints the same objects. `joined_ms`: when the node joined; `since_ms`: when its state last changed; `reason`: why
+ * it is lost or unreachable. An unreachable node runs and can connect to other nodes, but they cannot connect to it.
  */
 interface Node {
   id: string; name: string; address: string; role: "manager" | "worker"; state: "joining" | "ready" | "unreachable" | "draining" | "lost" | "left"; leader: boolean;
@@ -298,7 +298,7 @@ interface ServiceSpec {
   user?: string;
   /** how a task is ended: with `signal` (default SIGTERM), and with SIGKILL after `timeout` (default 10 s) */
   stop?: { signal?: "SIGHUP" | "SIGINT" | "SIGQUIT" | "SIGKILL" | "SIGUSR1" | "SIGUSR2" | "SIGTERM" | "SIGWINCH"; timeout?: Duration };
-  /** a service waits until all secrets that it names are set; when a secret gets a new value, the service's tasks are replaced */
+  /** a service waits until all secrets that it names are set; when a secret changes, the service's tasks are replaced */
   env?: Record<string, string | Secret>;
   /** needs `image`: path inside the container -> content of the file. The files are in memory and cannot be changed. */
   files?: Record<string, string | Secret>;
@@ -394,7 +394,7 @@ interface ServiceSpec {
   /** runs a small init process that reaps orphaned processes and forwards signals */
   init?: boolean;
   /**
-   * "own" (default): the task has a network of its own, so ports of different tasks never clash, and a declared port is the port inside.
+   * "own" (default): the task has a network of its own, so tasks' ports never clash, and a declared port is the container's port.
    * "host": the node's network
    */
   network?: "own" | "host";
@@ -407,7 +407,7 @@ interface ServiceSpec {
   privileged?: boolean; devices?: string[]; pid?: "own" | "host";
   /** extra host names for the container; each maps to an address, or to "node" for the node itself */
   hosts?: Record<string, string>;
-  /** `pids`: the most processes and threads. `limits.nofile`: the most open files of each process. */
+  /** `pids`: the limit on processes and threads. `limits.nofile`: open files per process. */
   pids?: number; limits?: { nofile?: number };
 }
 /**
@@ -416,8 +416,8 @@ interface ServiceSpec {
  */
 interface Service { readonly name: string; toString(): string; scale(replicas: number): Promise<void>; restart(): Promise<void>; rollback(): Promise<void>; remove(): Promise<void>; status(): Promise<ServiceStatus> }
 /**
- * `disco service ls --json` prints the same objects. `healthy`: number of tasks that run or have ended as intended, on nodes that are not
- * lost.
+ * `disco service ls --json` prints the same objects. `healthy`: number of tasks that are running or have ended as intended, except on lost
+ * nodes.
  */
 interface ServiceStatus {
   name: string; project: string; desired: number; running: number; healthy: number; version: number; command: string[];

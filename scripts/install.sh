@@ -7,8 +7,9 @@
 # shell.
 # --to: where the programs go. Default: /usr/local/bin for root, ~/.local/bin for everybody else.
 #
-# Old programs are replaced only when the new ones are complete, match SHA256SUMS and run. The checksums come from the same place as the
-# archives, so they detect damaged files, but not a compromised server. Use https, so that the files cannot be changed in transit.
+# The old programs are replaced only after the new ones have been fully downloaded, checked against SHA256SUMS and test-run. The checksums
+# come from the same place as the archives, so they detect damaged files, but not a compromised server. Use https, so that the files cannot
+# be changed in transit.
 set -eu
 # If CDPATH is set, `cd` may print the path of the folder.
 unset CDPATH
@@ -39,7 +40,7 @@ fetch() {
                 # A redirect must not lead from https to http.
                 curl -fsSL --proto-redir =https --connect-timeout 20 -o "$new/$1" "$from/$1"
             elif command -v wget >/dev/null; then
-                # wget has no option to refuse only redirects to http. So for an https address, refuse all redirects.
+                # wget cannot refuse redirects to http while allowing other redirects. So for an https address, refuse all redirects.
                 case $from in
                     https://*) wget -q --max-redirect=0 -O "$new/$1" "$from/$1" ;;
                     *) wget -q -O "$new/$1" "$from/$1" ;;
@@ -57,8 +58,8 @@ fetch() {
 
 main() {
     usage="sh install.sh [--from FOLDER|URL] [--to FOLDER]"
-    # If a shell reads this script from a pipe, `$0` is the name of the shell. Do not use the current folder then: it may contain files of
-    # other users.
+    # If a shell reads this script from a pipe, `$0` is the name of the shell. In that case, do not default to the current folder: it may
+    # contain other users' files.
     case ${0##*/} in install.sh) from=$(dirname "$0") ;; *) from= ;; esac
     if [ "$(id -u)" = 0 ]; then to=/usr/local/bin; else to=${HOME-}/.local/bin; fi
     while [ $# -gt 0 ]; do
@@ -80,7 +81,7 @@ main() {
     { mkdir -p "$to" && to=$(cd "$to" && pwd) && new=$(mktemp -d "$to/.disco-install.XXXXXX"); } \
         || fail "cannot write to $to" "choose another folder with --to, or run this as root"
     trap 'rm -rf "$new"' EXIT
-    # Without these two lines, some shells do not remove the folder when a signal ends them.
+    # Without these two lines, some shells do not remove the folder when they are killed by a signal.
     trap 'exit 130' INT
     trap 'exit 143' HUP TERM
     # Detect a node by its systemd unit, and not by the files in /etc/disco, which not every user can see.
@@ -113,7 +114,7 @@ main() {
     echo "installed in $to: $version"
 
     for other in "$to"/discod-*; do
-        [ ! -e "$other" ] || echo "hint: $other is not replaced, and \`disco\` installs it on nodes of that architecture: replace it, too"
+        [ ! -e "$other" ] || echo "hint: $other was not updated, but \`disco\` installs it on nodes of that architecture: replace it, too"
     done
     found=$(command -v disco || true)
     case $found in

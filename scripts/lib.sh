@@ -12,8 +12,8 @@ export DISCO_TOOLS=$tools
 say() { printf '%s\n' "$*" >&2; }
 die() { say "error: $*"; exit 2; }
 
-# The target triple of this machine. The release names it explicitly: without --target, cargo would pass RUSTFLAGS to proc-macros too,
-# which cannot be linked statically.
+# The target triple of this machine. The release build passes it explicitly: without --target, cargo would apply RUSTFLAGS to proc-macros
+# too, and those cannot be linked statically.
 host() { rustc -vV | sed -n 's/^host: //p'; }
 
 # `set -e` does not work in a function that is called in a condition. Some functions below are called that way, so their steps
@@ -40,20 +40,20 @@ need_toolchain() {
     install_missing cc build-essential
 }
 
-# Python with the module that makes virtual environments, which Debian puts into a package of its own.
+# Installs Python and its venv module, which Debian packages separately.
 need_python() {
     install_missing python3 python3 || return
     python3 -c 'import ensurepip' 2>/dev/null || install_missing python3-venv-is-missing python3-venv
 }
 
-# sim ARGUMENT ...: runs the simulator with an optimized core, which simulates three times as many histories a second. Other tests use
-# the core without optimization, because it compiles three times as fast.
+# sim ARGUMENT ...: runs the simulator with an optimized core, which simulates three times as many histories per second. Other tests use an
+# unoptimized core, which compiles three times as fast.
 sim() { cargo test --config 'profile.dev.package.disco-core.opt-level=1' --workspace --locked --test sim -- "$@"; }
 
 # chaos ARGUMENT ...: runs the chaos test, if possible in network namespaces.
 chaos() {
-    # Root can make network namespaces. If the namespaces cannot be made, this variable makes the test fail. Without the variable, the test
-    # would skip the faults that need namespaces.
+    # Root should be able to create network namespaces, so set a variable that makes the test fail if it cannot. Otherwise the test would
+    # just skip the faults that need namespaces.
     [ "$(id -u)" != 0 ] || { install_missing ip iproute2 iptables iptables && export DISCO_CHAOS_NAMESPACES=needed; } || return
     cargo test --workspace --locked --test chaos -- "$@"
 }
@@ -61,7 +61,7 @@ chaos() {
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
 # our own crates; `keep_crates` stores them. Clones never share one target folder. cargo would tell the two clones' versions of a package
 # apart only by file times, so it could use a program that was built from the other clone.
-# The arguments of both functions are folders below target/ that contain one build profile each. The functions do nothing if an environment
+# Both functions take a list of build profile folders, relative to target/. The functions do nothing if an environment
 # variable such as CARGO_TARGET_DIR changes cargo's folders.
 crates=$cache/crates
 crates_bytes_max=8000000000
@@ -137,7 +137,7 @@ release_of() {
 }
 link_release() {
     mkdir -p target/bin
-    # These are links and not copies, so that they always lead to the newest build.
+    # These are links and not copies, so that they always point to the newest build.
     ln -sf "${@/#/../$(host)/release/}" target/bin/
 }
 
@@ -251,7 +251,7 @@ cloud_python() {
     echo "$folder/venv/bin/python"
 }
 
-# next_write COMMAND...: prints how many seconds pass until COMMAND succeeds, or `never` after a minute. Ends an attempt after 0.3 s and
+# next_write COMMAND...: prints how many seconds pass until COMMAND succeeds, or `never` after a minute. Aborts an attempt after 0.3 s and
 # tries again.
 next_write() {
     local begun
@@ -275,7 +275,7 @@ leading() {
     "$@" status --json | python3 -c 'import json,sys; print(next(n[sys.argv[1]] for n in json.load(sys.stdin)["nodes"] if n["leader"]))' "$field"
 }
 
-# etcd_member FOLDER N NET: replaces this shell by member N (1 to 3) of an etcd cluster at NET.1 to NET.3, with etcd's defaults.
+# etcd_member FOLDER N NET: replaces this shell with member N (1 to 3) of an etcd cluster at NET.1 to NET.3, with etcd's defaults.
 etcd_member() {
     local all= n
     for n in 1 2 3; do all+=m$n=http://$3.$n:2380,; done

@@ -38,8 +38,8 @@ fn main() -> ExitCode {
 
 fn variant() -> String {
     let mut end = Vec::new();
-    let mut file = File::open("/proc/self/exe").expect("Linux knows our program");
-    file.seek(SeekFrom::End(-64)).and_then(|_| file.read_to_end(&mut end)).expect("it is longer");
+    let mut file = File::open("/proc/self/exe").expect("/proc/self/exe is readable");
+    file.seek(SeekFrom::End(-64)).and_then(|_| file.read_to_end(&mut end)).expect("the file has at least 64 bytes");
     let end = String::from_utf8_lossy(&end).into_owned();
     end.rsplit_once(MARK).expect("a test put a mark at the end").1.trim_end().to_owned()
 }

@@ -44,7 +44,7 @@ async fn until_told(channel: &Channel, wanted: &str) {
             async_io::Timer::after(Duration::from_millis(20)).await;
         }
     };
-    or(asked, late()).await.unwrap_or_else(|_| panic!("{} never says `{wanted}`", channel.address()));
+    or(asked, late()).await.unwrap_or_else(|_| panic!("{} never answered `{wanted}`", channel.address()));
 }
 
 async fn late<T>() -> Result<T, Status> {

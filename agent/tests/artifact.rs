@@ -1,4 +1,4 @@
-//! Tests how a new machine downloads `discod` from a manager with curl, as the user-data script of a newly launched machine does.
+//! Tests downloading `discod` from a manager with curl, as the user-data script of a newly launched machine does.
 
 mod common;
 

@@ -76,8 +76,8 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     let keyring = KeyFiles::new(&nodes[1].data()).keyring().expect("the disk works").expect("a manager has a keyring");
     assert!(keyring.next.is_none(), "the new keys are now the keyring");
 
-    // Now every node starts from the files on its disk, new tokens name the new authority, and the old administrator's certificate
-    // is refused.
+    // Restart every node from the files on its disk. Then check that new tokens name the new authority, and that the administrator's old
+    // certificate is refused.
     for node in &mut nodes {
         node.kill();
     }

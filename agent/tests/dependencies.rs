@@ -1,8 +1,8 @@
-//! Checks the packages that the build uses against `deny.toml`, without a network.
+//! Checks the build's dependencies against `deny.toml`, without network access.
 //!
-//! cargo-deny makes these checks and more, but that tool would have to be built first. `cargo metadata` is always available, and is enough
-//! to check licences, duplicate versions and sources. Checking security advisories would need a database from the internet. So for each
-//! advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the affected crate.
+//! cargo-deny performs these checks and more, but that tool would have to be built first. `cargo metadata` is always available, and is
+//! enough to check licences, duplicate versions and sources. Checking security advisories would need a database from the internet. So for
+//! each advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the affected crate.
 
 use serde::Deserialize;
 use std::{
@@ -79,7 +79,7 @@ fn policy() -> Policy {
     toml::from_str(&text).expect("deny.toml has the format of cargo-deny")
 }
 
-/// All packages that are built for the first target in the policy, including our own and build tools.
+/// All packages that are built for the first target in the policy, including our own packages and build tools.
 fn packages(policy: &Policy) -> Vec<Package> {
     let mut cargo = Command::new(env!("CARGO"));
     let args = ["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", &policy.graph.targets[0]];

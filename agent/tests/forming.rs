@@ -8,8 +8,8 @@ use common::{BOUND, Daemon, until};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 
-/// How many of a node's attempts to find a cluster the test waits for. There is at least half a second between two attempts, so all of them
-/// together take several times `originate_after`.
+/// The test waits until a node has tried this many times to find a cluster. The attempts are at least half a second apart, so together they
+/// take several times as long as `originate_after`.
 const LOOKS: usize = 8;
 
 fn bake(folder: &Path) {
@@ -48,7 +48,7 @@ fn three_nodes_of_one_image_that_start_together_form_one_cluster() {
     let leader = nodes.iter().find(|node| node.status().is_ok_and(|status| whole(&status))).expect("the status was read above");
     let lowest =
         leader.status().expect("the leader answers").nodes.into_iter().min_by(|a, b| a.id.cmp(&b.id)).expect("the cluster has three nodes");
-    assert!(lowest.leader, "the node with the lowest id created the cluster");
+    assert!(lowest.leader, "the node with the lowest id must create the cluster");
 
     // The other nodes joined as workers. Promote them by hand.
     let workers: Vec<String> = leader.status().expect("the leader answers").nodes.into_iter().filter(|n| !n.leader).map(|n| n.id).collect();

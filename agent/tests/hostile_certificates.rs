@@ -1,5 +1,5 @@
-//! Tests attacks with certificates that must not give access: expired certificates, and those of another cluster, of a worker or of a
-//! removed node. Also tests managers that send messages in the name of another manager.
+//! Tests attacks with certificates that must not give access: expired certificates, and certificates that belong to another cluster, a
+//! worker or a removed node. Also tests managers that send messages in the name of another manager.
 
 mod common;
 
@@ -65,7 +65,7 @@ fn certificates_of_other_clusters_and_expired_ones_are_refused() {
             "a known node with another key",
             Intruder::node(&ours, me, now_ms()),
             after_tls,
-            "shows another key than the one in the cluster's list",
+            "presents a different key than the one in the cluster's list",
         ),
         ("no certificate", Intruder::stranger(), after_tls, "this request needs a certificate of this cluster"),
     ];
@@ -134,7 +134,7 @@ fn a_worker_can_report_only_for_itself() {
             assert_refused(peer.report(report(&me, address)).await, Code::InvalidArgument, &["address"]);
         }
         let stolen = v1::RenewRequest { csr: agent::drivers::pki::new_csr(&agent::drivers::pki::new_key()).expect("a valid key") };
-        assert_refused(peer.renew(stolen).await, Code::InvalidArgument, &["another key than the caller's"]);
+        assert_refused(peer.renew(stolen).await, Code::InvalidArgument, &["a different key than the caller's"]);
     });
     assert_eq!((first.picture(), first.member().term), before);
     assert_eq!(first.value("a").expect("the leader answers").as_deref(), Some("1"));
@@ -184,7 +184,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
     });
     first.until_it_says("is not member");
     first.set("still", "writes").expect("the leader still accepts writes");
-    assert_eq!(first.member().term, before.1, "the leader and the term are the same");
+    assert_eq!(first.member().term, before.1, "the leader and the term must not change");
     assert_eq!(first.status().expect("the leader answers").voters, status.voters);
     assert!(!first.log().contains("panicked"));
     drop(second);
@@ -208,7 +208,7 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         let watch = v1::ReadRequest { stale: true, query: Some(v1::read_request::Query::Status(v1::StatusQuery {})) };
         let mut watching = channels[0].admin_client().watch(watch).await.expect("a manager may watch").into_inner();
         watching.message().await.expect("a manager may watch").expect("the first view");
-        // A stream that has sent one message and then nothing more.
+        // Open streams that send one message and then stay silent.
         let open = channels.each_ref().map(|channel| {
             let (say, said) = smol::channel::bounded(1);
             say.try_send(v1::RaftBatch { messages: vec![], to_member: 1, ..Default::default() }).expect("the queue has space");
@@ -252,10 +252,10 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         }
         println!("refused {:?} after the status showed the removal, {:?} after the request", out.elapsed(), begun.elapsed());
     });
-    assert_eq!(removed.ended().code(), Some(2), "a removed node stops");
+    assert_eq!(removed.ended().code(), Some(2), "a removed node must stop");
     assert!(removed.log().contains("this node was removed from the cluster"), "{}", removed.log());
     removed.start();
-    assert_eq!(removed.ended().code(), Some(2), "a removed node stops again after a restart");
+    assert_eq!(removed.ended().code(), Some(2), "a removed node must stop again after a restart");
     let said = removed.log();
     assert!(said.matches("error: this node was removed from the cluster").count() == 2, "{said}");
     assert_eq!(first.status().expect("the leader answers").nodes.len(), 2);

@@ -1,4 +1,4 @@
-//! Tests data directories with damaged, missing or foreign files, and full disks. The daemon must name the file and what is wrong with it.
+//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must name the file and what is wrong with it.
 //! It must change nothing, and must never continue with an empty store.
 
 mod common;
@@ -143,7 +143,7 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     }
     node.start();
     node.until("the node leads again", |status| status.leader.is_some());
-    assert_eq!(node.picture(), before, "the test has restored every file");
+    assert_eq!(node.picture(), before, "the state must be unchanged after all files are restored");
 }
 
 #[test]
@@ -165,7 +165,7 @@ fn a_flipped_byte_in_the_store_is_detected_or_has_no_effect() {
         fs::write(&path, &bytes).expect("this test made the file");
         node.start();
         // Either the daemon reports that the store is damaged, or it continues with its old state.
-        let back = until("an end or a leader", common::BOUND, || {
+        let back = until("the daemon to exit or to lead", common::BOUND, || {
             if !node.is_running() {
                 return Some(false);
             }
@@ -260,7 +260,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Use a lazy umount(8): a process that still uses the disk can do so until the process ends.
+        // Use a lazy umount(8): a process that is still using the disk can keep using it until it exits.
         let _ = Command::new("umount").arg("-l").arg(&self.folder).status();
     }
 }

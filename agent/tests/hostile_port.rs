@@ -1,4 +1,4 @@
-//! Attacks on a node's port that need no certificate: random bytes, plain HTTP, and many connections.
+//! Tests attacks that anyone can make on a node's port without a certificate: random bytes, plain HTTP, and many connections.
 
 mod common;
 
@@ -49,7 +49,7 @@ fn connect(node: &Daemon) -> TcpStream {
 fn closed_with(stream: &mut TcpStream) -> Vec<u8> {
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => panic!("the node keeps the connection open"),
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => panic!("the connection was not closed"),
         _ => answer,
     }
 }
@@ -85,7 +85,7 @@ fn invalid_data_and_plain_http_are_closed_without_harm() {
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let answer = closed_with(&mut stream);
-        assert!(!answer.starts_with(b"HTTP") && answer.len() < 1024, "{what} is answered {answer:?}");
+        assert!(!answer.starts_with(b"HTTP") && answer.len() < 1024, "unexpected answer to {what}: {answer:?}");
     }
     admin_gets_through(&node, &admin);
     assert_eq!(node.picture(), before);
@@ -102,7 +102,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     let silent: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     admin_gets_through(&node, &admin);
 
-    // Now open as many connections again, which send the first byte of a TLS handshake, and then nothing.
+    // Now open another 200 connections. Each sends the first byte of a TLS handshake and then stays silent.
     let mut slow: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     for stream in &mut slow {
         // The node may have closed this connection already, to make room for a later one.

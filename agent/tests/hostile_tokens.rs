@@ -1,4 +1,4 @@
-//! Attacks with join tokens: wrong, used, guessed and replayed ones. Further attacks try to get a role that the token does not grant, or
+//! Tests attacks with wrong, used, guessed and replayed join tokens. Further attacks try to get a role that the token does not grant, or
 //! send malformed requests.
 
 mod common;
@@ -98,13 +98,13 @@ fn request() -> v1::JoinRequest {
     }
 }
 
-/// Sends a request to join, signed with this token.
+/// Sends a join request, signed with this token.
 async fn join(channel: &Channel, token: &JoinToken, request: &v1::JoinRequest) -> Result<v1::JoinReply, Status> {
     let signed = sign(token, &channel.session().await?, request);
     channel.join_client().join(signed).await.map(Response::into_inner)
 }
 
-/// Sends a request to join to `address`, without a certificate.
+/// Sends a join request to `address`, without a certificate.
 fn ask_to_join(address: &str, token: &JoinToken) -> Result<v1::JoinReply, Status> {
     common::block_on(async |spawner| join(&Intruder::stranger().channel(&spawner, address), token, &request()).await)
 }
@@ -116,8 +116,8 @@ fn guess_for(token: &str, secret: &str) -> JoinToken {
 
 #[test]
 fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
-    // The number of connections stays within the node's limit for connections without a certificate from one address. Each connection has
-    // as many open requests as allowed.
+    // The node limits how many connections one address may open without a certificate. Stay within that limit. Each connection has as many
+    // open requests as allowed.
     const CONNECTIONS: usize = 12;
     const GUESSES: usize = 4 * CONNECTIONS;
     let first = leader();
@@ -271,7 +271,7 @@ fn a_worker_token_creates_no_voter_and_other_roles_have_no_token() {
     }
     let worker = Daemon::join("worker", &first.token("worker"), &[&first.address]);
     first.until("the worker is ready", |status| status.nodes.iter().any(|node| node.name == "worker" && node.state == "ready"));
-    // The worker joined and was ready before m2 and m3. If its role allowed it, it would get the first free seat.
+    // The worker joined and was ready before m2 and m3. So it would have got the first free seat if its role had allowed that.
     let others: Vec<Daemon> = ["m2", "m3"].iter().map(|name| Daemon::join(name, &first.token("manager"), &[&first.address])).collect();
     let status = first.until("three voters", |status| status.voters.len() == 3);
     let found = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined");
@@ -327,7 +327,7 @@ fn junk_instead_of_a_join_request_is_refused_and_changes_nothing() {
             };
             assert_refused(outcome, Code::InvalidArgument, &[words]);
         }
-        // Send each gRPC service bytes that are not a valid message. Some of these messages are also truncated.
+        // Send invalid messages to each gRPC service. Some of them are also truncated.
         for (path, body) in
             [("/disco.v1.Join/Join", &junk[..]), ("/disco.v1.Peer/Report", &junk[..700]), ("/disco.v1.Disco/Write", &[0, 0, 0, 9, 9])]
         {

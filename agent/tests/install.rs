@@ -1,4 +1,4 @@
-//! Tests the files with which users install Disco without Rust: the archives that `scripts/release` makes, and `install.sh`.
+//! Tests installing Disco without a Rust toolchain, using `install.sh` and the archives that `scripts/release` makes.
 //!
 //! The programs in these archives are shell scripts, so that nothing has to be built. Everything else is as in a real release.
 
@@ -148,7 +148,7 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     let path = format!("{}:{}", machine.path("bin").display(), std::env::var("PATH").unwrap());
     let said = machine.install().args(["--from", &url]).env("PATH", path).output().unwrap();
     assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-    assert_eq!(said.stdout.iter().filter(|byte| **byte == b'\n').count(), 1, "a successful installation prints no hint");
+    assert_eq!(said.stdout.iter().filter(|byte| **byte == b'\n').count(), 1, "a successful installation must print no hint");
     assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
 }
 

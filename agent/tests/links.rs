@@ -1,4 +1,4 @@
-//! Tests the connections between nodes over real sockets and TLS. The test code sends and receives in place of each node's `Replica`.
+//! Tests the connections between nodes over real sockets and TLS. The test code stands in for the `Replica` of each node.
 
 use agent::{
     drivers::{
@@ -155,7 +155,7 @@ impl End {
     }
 }
 
-/// Runs a test with two nodes of one cluster. They stop at its end.
+/// Runs a test with two nodes of one cluster. The nodes stop when the test ends.
 fn play(play: impl AsyncFnOnce(Spawner, End, End)) {
     let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
     let executor = Arc::new(smol::Executor::new());
@@ -176,7 +176,7 @@ fn messages_arrive_in_order_and_with_the_sender_from_the_certificate() {
             here.peers.send(there.node, &address.to_string(), SEAT, vec![vec![number], vec![number, number]], Clocks::default());
         }
         for number in 0..5u8 {
-            let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("messages were sent") };
+            let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("expected Raft messages") };
             assert_eq!((from, to, messages), (here.node, SEAT, vec![vec![number], vec![number, number]]));
         }
     });
@@ -188,9 +188,9 @@ fn a_snapshot_arrives_complete() {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let sent: Arc<Vec<u8>> = Arc::new((0..3_000_001u32).map(|i| (i % 251) as u8).collect());
         here.peers.send_snapshot(there.node, &address.to_string(), SEAT, b"head".to_vec(), sent.clone());
-        let Input::Snapshot { from, to, message, data } = there.heard().await else { panic!("a snapshot was sent") };
+        let Input::Snapshot { from, to, message, data } = there.heard().await else { panic!("expected a snapshot") };
         assert_eq!((from, to, message.as_slice()), (here.node, SEAT, b"head".as_slice()));
-        assert!(data == *sent, "the bytes are the same");
+        assert!(data == *sent, "the snapshot must arrive unchanged");
         assert!(matches!(here.heard().await, Input::SnapshotSent { to: SEAT, ok: true }));
     });
 }
@@ -307,7 +307,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
                 if believed {
                     assert!(matches!(here.heard().await, Input::LogSeen(node, _) if node == there.node));
                 }
-                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("a report is answered") };
+                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("expected a report answer") };
                 assert_eq!(
                     (leader.map(|(node, _)| node), managers.len()),
                     (believed.then_some(there.node), usize::from(believed)),
@@ -344,7 +344,7 @@ fn a_slow_peer_uses_a_queue_of_limited_size() {
         let mut dropped = 0;
         let mut sent = 0;
         while dropped == 0 {
-            assert!(sent < 1000, "64 MB were queued for a peer that takes nothing");
+            assert!(sent < 1000, "64 MB were queued for a peer that reads nothing");
             here.peers.send(there.node, &address, SEAT, vec![vec![0; 64 * 1024]], Clocks::default());
             sent += 1;
             smol::future::yield_now().await;
@@ -473,8 +473,8 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
             let expected =
                 [line("web.1", &ours, "one"), line("web.2", &theirs, "two"), line("web.4", &ours, "three"), line("web.4", &ours, "four")];
             assert!(times[..4].is_sorted(), "{texts:#?} at {times:?}");
-            // The time of a line is the time at which its node noticed that the log had grown, with a precision of a fifth of a second. So
-            // the order is guaranteed only within one task.
+            // A line's timestamp is the moment when its node noticed that the log had grown, and is accurate only to 0.2 s. So the order is
+            // guaranteed only within one task.
             let of_tasks = |texts: &[(String, String, String)]| {
                 let mut texts = texts.to_vec();
                 texts.sort_by_key(|(task, ..)| task.clone());

@@ -1,4 +1,4 @@
-//! Tests a node that is installed as on a real machine, with Debian's own systemd and every control group controller.
+//! Tests a node that is installed the same way as on a real machine, with Debian's own systemd and every control group controller.
 //!
 //! The CI machines have neither systemd nor these controllers, so `scripts/vm` runs this program in an emulated machine. While the emulated
 //! machine is busy, its clock advances with the number of executed instructions, not with real time. So load on the real machine causes no
@@ -59,7 +59,7 @@ fn main() -> ExitCode {
     }
     println!("running {} checks", CHECKS.len());
     for (name, check) in CHECKS {
-        // A check that fails panics and ends the run, because the later checks build on the earlier ones.
+        // A failing check panics and ends the run, because the later checks build on the earlier ones.
         check();
         println!("check {name} ... ok");
     }
@@ -221,7 +221,8 @@ fn a_hostile_task() {
             "root could not do this either: {word}\n{root}"
         );
     }
-    // The emulated machine has no network, so only check for the routing rule that blocks tasks' access to a cloud's metadata service.
+    // The emulated machine has no network, so only check that the routing rule exists. The rule keeps tasks from reaching a cloud's
+    // metadata service.
     let rules = run("ip rule");
     assert!(rules.lines().any(|rule| rule.contains("169.254.169.254") && rule.contains("uidrange 70000-99999")), "{rules}");
     run("chmod 755 /run/hostile");
@@ -231,7 +232,7 @@ fn a_hostile_task() {
     assert!(log.contains("tried as 7") && !log.contains("could"), "{log}");
 }
 
-/// A thread that starts or ends holds a lock of libc for a moment. A child that is forked at this moment must not need the lock.
+/// A thread briefly holds a libc lock while it starts or ends. A child that is forked at this moment must not need the lock.
 fn starts_beside_threads() {
     let cgroups = Cgroups::find(NodeId(8)).expect("the machine has control groups");
     let (group, _) = cgroups.make("1", None, None).expect("the group is new");

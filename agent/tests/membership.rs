@@ -48,7 +48,7 @@ fn a_manual_promotion_or_demotion_is_a_swap_or_is_refused() {
     first.write(prefer("n4", "manager")).expect("a manager gives up its seat");
     first.until("n4 votes", |status| status.voters.len() == 3 && managers(status).contains(&"n4"));
     first.write(prefer("n4", "worker")).expect("another node takes the seat");
-    first.until("n4 votes no more", |status| managers(status) == ["n1", "n2", "n3"] && status.learners.is_empty());
+    first.until("n4 no longer votes", |status| managers(status) == ["n1", "n2", "n3"] && status.learners.is_empty());
     let keyring = others[2].data().join("keyring");
     common::until("the demoted node has no keyring", common::BOUND, || (!keyring.exists()).then_some(()));
 
@@ -56,7 +56,7 @@ fn a_manual_promotion_or_demotion_is_a_swap_or_is_refused() {
     first.write(prefer("n5", "manager")).expect("a manager gives up its seat");
     first.until("n5 votes", |status| status.voters.len() == 3 && managers(status).contains(&"n5"));
     first.write(prefer("n5", "worker")).expect("another node takes the seat");
-    first.until("n5 votes no more", |status| status.voters.len() == 3 && !managers(status).contains(&"n5"));
+    first.until("n5 no longer votes", |status| status.voters.len() == 3 && !managers(status).contains(&"n5"));
 
     // The leader can be demoted too. It transfers its leadership first.
     first.write(prefer("n4", "manager")).expect("a manager gives up its seat again");
@@ -141,7 +141,7 @@ fn wall_ms() -> u64 {
 /// Replaces a stopped node's certificate with one that was issued this many days ago.
 fn age_certificate(node: &Daemon, authority: &Authority, days: u64) {
     let (files, shown) = (KeyFiles::new(&node.data()), identity(node));
-    let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("a node's certificate") };
+    let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
     let then = wall_ms() - Duration::from_secs(days * 24 * 3600).as_millis() as u64;
     files.save_own(&[authority.sign_node(id, &shown.public_key, then).expect("a valid key")]).expect("the disk works");
 }
@@ -237,7 +237,7 @@ fn a_node_that_stops_keeps_or_ends_its_tasks_and_restarts_with_its_identity() {
         assert_eq!(
             (huge_pages(node.pid()), huge_pages(pid)),
             (ours.map(|_| false), ours),
-            "only the node runs without huge pages, not its tasks"
+            "huge pages must be disabled for the node, but not for its tasks"
         );
         let lives = || agent::drivers::syscall::process_started(pid).is_some();
         assert_eq!(node.stop().code(), Some(0), "{}", node.log());

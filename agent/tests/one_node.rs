@@ -23,7 +23,7 @@ fn one_node_creates_a_cluster_and_keeps_its_state_over_a_restart() {
     assert_eq!(node.value("greeting").expect("the leader answers").as_deref(), Some("hello"));
 
     let second = node.command().output().expect("discod starts");
-    assert_eq!(second.status.code(), Some(2), "a second daemon on the same data dir is refused");
+    assert_eq!(second.status.code(), Some(2), "a second daemon on the same data dir must be refused");
     let words = String::from_utf8_lossy(&second.stderr).into_owned();
     assert!(words.starts_with("error: ") && words.contains(&node.pid().to_string()), "{words}");
 
@@ -127,7 +127,7 @@ fn sighup_reads_the_log_filter_again() {
         process.expect("this test started the process").expect("the process runs").signal(SIGHUP).expect("this test started the process")
     );
     until("the log reports the new filter", BOUND, || node.log().contains("the log filter was reloaded").then_some(()));
-    assert!(node.status().is_ok(), "the node still answers");
+    assert!(node.status().is_ok(), "the node must still answer");
 }
 
 #[test]

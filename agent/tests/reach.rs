@@ -1,4 +1,4 @@
-//! Tests real daemons that can open connections to other nodes, but that other nodes cannot connect to ("cannot be called").
+//! Tests real daemons that "cannot be called": they can connect to other nodes, but other nodes cannot connect to them.
 
 mod common;
 
@@ -93,8 +93,8 @@ fn node_name_in(socket: &std::path::Path, task: &str) -> Result<String, tonic::S
     })
 }
 
-/// A cluster.js with two linked services. `db` answers on n2 only. The program of `caller` connects to `db` repeatedly, and ends when it
-/// receives the answer from n2.
+/// A cluster.js with two linked services. `db` answers on n2 only. `caller` connects to `db` repeatedly, and ends when it receives the
+/// answer from n2.
 const LINKED: &str = r#"export async function init() {
     return new Cluster({ name: 'test', provider: await LocalProvider.init({ name: 'l' }) });
 }
@@ -129,7 +129,7 @@ fn links_lead_to_a_node_that_cannot_be_called_even_from_another_one() {
         let callers = status.services.iter().filter(|service| service.name == "caller").flat_map(|service| &service.tasks);
         callers.filter(|task| task.state == "exited").count()
     };
-    first.until("the callers on all nodes have heard n2", |status| ended(status) == 3);
+    first.until("all callers have an answer from n2", |status| ended(status) == 3);
 }
 
 #[test]
@@ -192,7 +192,7 @@ fn managers_that_all_have_new_addresses_find_each_other_with_their_seeds() {
     for node in &mut nodes {
         node.stop();
     }
-    // Each node gets a new address, but all nodes know only the new address of the first node. The nodes must learn the other addresses
+    // Give each node a new address, but configure only the first node's new address as a seed. The nodes must learn the other addresses
     // from each other.
     let seed = address();
     for (number, node) in nodes.iter_mut().enumerate() {

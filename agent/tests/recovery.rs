@@ -1,5 +1,5 @@
-//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers. Also tests data
-//! folders that are old copies, and data folders that two machines use at the same time.
+//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers. Also tests nodes
+//! that start from an old copy of their data folder, or from a copy that another machine is using too.
 
 mod common;
 

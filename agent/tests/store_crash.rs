@@ -1,4 +1,4 @@
-//! Tests the store with kill -9, damaged and truncated files, and full disks.
+//! Tests how the store copes with kill -9, damaged and truncated files, and full disks.
 //!
 //! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It runs only the test `child`, which
 //! writes batches until it is killed or fails, and prints the number of each acknowledged batch.
@@ -51,7 +51,7 @@ fn entry(number: u64) -> Vec<u8> {
 /// number.
 fn last_batch(restored: &Restored) -> u64 {
     let Some(hard_state) = &restored.hard_state else {
-        assert_eq!(*restored, Restored::default(), "a store without hard state holds nothing");
+        assert_eq!(*restored, Restored::default(), "a store without hard state must be empty");
         return 0;
     };
     let last = u64::from_le_bytes(hard_state.as_slice().try_into().expect("batches write 8 bytes"));
@@ -224,8 +224,8 @@ fn a_new_store_does_not_replace_one_with_data() {
     let error = Store::open(&path, Expect::New).expect_err("a store with data must not be replaced");
     assert!(matches!(error, StoreError::Unexpected { .. }), "{error}");
     assert_eq!(fs::read(&path).expect("readable"), before);
-    // A first start that was killed before the node had an identity may leave an empty store, or half of one. In both cases, a new store
-    // may replace the file.
+    // If a node is killed during its first start, before it has an identity, it may leave an empty or half-written store. In both cases, a
+    // new store may replace the file.
     let (_folder, path) = filled(0);
     fs::write(path.with_extension("new"), b"half").expect("writable");
     assert_eq!(last_batch(&Store::open(&path, Expect::New).expect("an empty store may be replaced").load()), 0);
@@ -335,7 +335,7 @@ fn files_of_other_programs_are_refused_as_a_store() {
     assert!(matches!(error, StoreError::Version { found: 9, .. }), "{error}");
 }
 
-/// A limit on the file size (RLIMIT_FSIZE) in the writing process simulates the full disk. This needs neither a mount nor root.
+/// Simulates a full disk by limiting the file size (RLIMIT_FSIZE) in the writing process. This needs neither a mount nor root.
 #[test]
 fn a_full_disk_is_reported_and_loses_nothing() {
     let (_folder, path) = filled(10);

@@ -145,8 +145,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     }
 }
 
-/// Calls the method, and returns the answer as `TABLE` writes it. Callers without a certificate share a rate limit, so this function waits
-/// and retries if the limit is reached.
+/// Calls the method, and returns the answer in the notation of `TABLE`. Callers without a certificate share a rate limit, so this function
+/// waits and retries if the limit is reached.
 async fn told(method: &str, channel: &Channel) -> String {
     loop {
         let Err(status) = call(method, channel).await else { return "yes".into() };

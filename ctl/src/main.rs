@@ -1,4 +1,4 @@
-//! `disco`: the command-line program with which people run a cluster.
+//! `disco`: the command-line tool for managing a cluster.
 //!
 //! A command goes through these folders: `args` parses the command line into a `Command`, `folder` finds out which cluster is meant,
 //! `cluster` sends the requests, and `render` shows the answer. `disco` stores its state between commands in the project folder's
@@ -26,7 +26,7 @@ fn main() -> ExitCode {
     // A small, short-lived process needs only one malloc arena.
     agent::drivers::syscall::tune_memory();
     let mut arguments = std::env::args_os().skip(1);
-    // To run a script, `disco` starts its own program as a child process with this argument.
+    // To run a script, `disco` re-executes itself as a child process with this argument.
     if std::env::args_os().nth(1).is_some_and(|word| word == "__script") {
         agent::drivers::script::child_main();
     }

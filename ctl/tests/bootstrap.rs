@@ -1,8 +1,8 @@
 //! Tests `disco bootstrap` and the commands that usually follow it. The tests run them as a user would, with real programs, processes and
 //! folders.
 //!
-//! The tests use `disco` and `discod` of this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and so its own
-//! cluster and loopback addresses. Even a failed test leaves no process behind.
+//! The tests use the `disco` and `discod` from this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and so its
+//! own cluster and loopback addresses. Even a failed test leaves no process behind.
 
 use memprof::{Watch, cluster::Cluster};
 use serde_json::Value;
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than an idle one.
+/// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const LONG: Duration = Duration::from_secs(300);
 
 /// Creates a project folder with `disco init`.
@@ -167,7 +167,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
 
     let ca = |project: &Cluster| fs::read_to_string(project.dir().join(".disco/ca.crt")).expect("the disk works");
     let old = ca(&project);
-    assert!(said(&run(&project, "ca rotate")).contains("there is no terminal to ask at"));
+    assert!(said(&run(&project, "ca rotate")).contains("there is no terminal to prompt on"));
     let rotated = said(&run(&project, "ca rotate --yes"));
     assert!(rotated.contains("every node has a new certificate, and so has this folder"), "{rotated}");
     let new = ca(&project);

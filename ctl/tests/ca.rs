@@ -52,7 +52,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     common::kill_together(&others.map(|(_, pid)| pid).collect::<Vec<_>>());
     let not_confirmed = |output: &Output| text(&output.stderr).contains("nothing was changed");
     let asked = || not_confirmed(&elsewhere(&there, &["recover"]));
-    wait_until(SOON, "a recovery that asks for consent", asked, || text(&elsewhere(&there, &["recover"]).stderr));
+    wait_until(SOON, "`disco recover` to ask for consent", asked, || text(&elsewhere(&there, &["recover"]).stderr));
     project.ok(&["bootstrap", "--yes"]);
     project.wait_for_managers(3, SOON);
 
@@ -62,7 +62,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     let before = key();
     issue(&[]);
     assert!(elsewhere(&there, &["kv", "get", "from"]).status.success());
-    assert_eq!(key(), before, "the same administrator");
+    assert_eq!(key(), before, "the administrator must keep the same key");
 
     // Over a node's control socket, `disco ca issue` needs no certificate. The command refuses a target folder that belongs to another
     // cluster.
@@ -100,7 +100,7 @@ fn a_colleague_is_revoked(project: &Project, there: &Path) {
     refused(&project.disco(&["ca", "revoke", "nobody"]), &["there is no administrator `nobody`", "`disco ca ls`"]);
     project.ok(&["ca", "revoke", "lab"]);
     let is_refused = || text(&elsewhere(there, &["status"]).stderr).contains("this administrator's certificate was revoked");
-    wait_until(SOON, "every node to refuse it", is_refused, || text(&elsewhere(there, &["status"]).stderr));
+    wait_until(SOON, "every node to refuse the revoked certificate", is_refused, || text(&elsewhere(there, &["status"]).stderr));
     refused(&elsewhere(there, &["status"]), &["hint: ", "`disco ca issue DIR`"]);
     let folder = there.to_str().expect("the path is UTF-8");
     refused(&project.disco(&["ca", "issue", folder]), &["key was revoked", "remove `admin.key`"]);

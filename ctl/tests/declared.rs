@@ -110,7 +110,7 @@ fn a_plan_without_a_cluster_shows_the_future_cluster_and_changes_nothing() {
         run(&project, &["plan"])
     };
     let (code, out, words) = plan("console.warn('careful'); await cluster.scale(await ask('Five?') ? 5 : 2)");
-    assert_eq!((code, out.as_str()), (2, "+ 2 nodes on the local provider, without cost\n"), "{words}");
+    assert_eq!((code, out.as_str()), (2, "+ 2 nodes on the local provider, at no cost\n"), "{words}");
     assert!(words.contains("warning: careful\n") && words.contains("Five? no (`disco plan` answers every question with no)\n"), "{words}");
     for (statement, name) in [("run('touch', ['made'])", "run()"), ("fetch('http://127.0.0.1:9/')", "fetch()")] {
         let (code, _, words) = plan(&format!("await {statement}"));
@@ -217,7 +217,7 @@ fn apply_does_not_wait_for_a_service_that_cannot_run_and_shows_the_reason() {
 fn expressions_are_evaluated_one_by_one_or_line_by_line() {
     let project = alone(&tick(1));
     project.ok(&["bootstrap", "--yes"]);
-    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "a text has no quotes");
+    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "must print no quotes");
     assert_eq!(json(&project, &["eval", "1 + 1", "--json"])["value"], 2);
     assert_eq!(json(&project, &["eval", "cluster.services()", "--json"])["value"][0]["name"], "tick");
     let (code, out, words) = run(&project, &["eval", "nothing.here"]);

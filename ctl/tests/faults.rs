@@ -166,7 +166,7 @@ fn a_lost_majority_is_reported_and_the_cluster_continues_without_it_only_after_c
     assert!(heard.is_ok() && first.contains("no majority of the 3 managers"), "{first}");
 
     for (instance, _) in &lost {
-        // The test simulates a lost machine. The tasks of such a machine would be gone too, so kill them here.
+        // Simulate a lost machine. Its tasks would be gone too, so kill them.
         let folder = project.path().join(".disco/instances").join(instance);
         agent::drivers::runner::end_recorded(&folder.join("data/tasks"), Duration::ZERO).expect("the tasks end");
         std::fs::remove_dir_all(folder).expect("the runner has ended");

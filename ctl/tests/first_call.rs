@@ -31,7 +31,7 @@ export function configure(cluster) {{ {services} }}\n"
     )
 }
 
-/// Waits until each task of `boxed` and `plain` has called `page` this many times. Each call must have reached the page.
+/// Waits until each task of `boxed` and `plain` has made `times` calls to `page`. Each call must have reached the page.
 fn all_reach(project: &Project, times: usize) {
     for service in ["boxed", "plain"] {
         let said = || project.ok(&["logs", service]);
@@ -65,10 +65,9 @@ fn a_task_reaches_its_services_with_its_first_call() {
     project.ok(&["apply", "--yes"]);
     all_reach(&project, 1);
 
-    // Kill the tasks together with the `discod links` processes. So the tasks restart at a moment when no process forwards their
-    // connections.
+    // Kill the tasks together with the `discod links` processes, so that the tasks restart while nothing forwards their connections.
     let carriers = carriers(&project);
-    assert_eq!(carriers.len(), 3, "each node has callers");
+    assert_eq!(carriers.len(), 3, "each node must run `discod links`");
     let callers = ["boxed", "plain"].into_iter().flat_map(|service| project.task_pids(service).into_values());
     let both: Vec<u32> = carriers.into_iter().chain(callers).collect();
     kill_together(&both);

@@ -1,5 +1,5 @@
-//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink it again. No other command must be
-//! needed, even if nodes are killed meanwhile.
+//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink it again. This must work without any
+//! other command, even if nodes are killed meanwhile.
 
 mod common;
 
@@ -59,11 +59,11 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
         let began = Instant::now();
         let mut scale = project.command(&["scale", &nodes.to_string()]);
         let scale = scale.stderr(Stdio::piped()).spawn().expect("disco starts");
-        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a majority, so wait until three nodes
-        // vote.
+        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a majority, so first wait until there are
+        // three voters.
         for _ in 0..deaths {
             let three_vote = || project.status().is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3));
-            wait_until(SOON, "three that vote", three_vote, || project.tell());
+            wait_until(SOON, "three voters", three_vote, || project.tell());
             let (moment, since) = (Duration::from_millis(chance.below(400)), Instant::now());
             wait_until(moment + SOON, "the moment of the kill", || since.elapsed() >= moment, String::new);
             let running = project.running();

@@ -106,7 +106,7 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     }
     wait_until(SOON, "all names have certificates", || valid(&project) == names.len(), || project.tell());
     applying.wait().expect("it was started");
-    assert_eq!(pebble.issued(), names.len(), "no certificate is issued twice");
+    assert_eq!(pebble.issued(), names.len(), "no certificate may be issued twice");
     for name in &names {
         let url = format!("https://{name}/");
         wait_until(SOON, &format!("{url} leads to the first name"), || shows_page(&url), || format!("{:?}", browse(&issuer, &url)));
@@ -114,8 +114,8 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     project.ok(&["destroy", "--yes"]);
 }
 
-/// In this test, Pebble's certificates are valid for only 40 s. For the wildcard name, the cluster proves its ownership with DNS records,
-/// which the functions in cluster.js set. For `own.example.org`, the user provides the certificate.
+/// In this test, Pebble's certificates are valid for only 40 s. The cluster proves that it owns the wildcard name with DNS records, which
+/// are set by functions in cluster.js. For `own.example.org`, the user provides the certificate.
 #[test]
 fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
     const LIFE_SECS: u64 = 40;
@@ -172,7 +172,7 @@ fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
     let first = until_ms();
     let are_renewed = || until_ms().iter().zip(&first).filter(|(now, before)| now > before).count() == 2;
     wait_until(Duration::from_secs(LIFE_SECS * 2), "both certificates are renewed", are_renewed, || project.tell() + &pebble.log());
-    assert_eq!(until_ms()[1], first[1], "the person's own certificate stays");
+    assert_eq!(until_ms()[1], first[1], "the user's own certificate must not change");
     for (issuer, name) in [(&issuer, &names[0]), (&issuer, &names[1]), (&own.cert.pem(), &names[2])] {
         wait_until(
             SOON,
@@ -183,7 +183,7 @@ fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
     }
 
     let addresses = || fs::read_to_string(&set).unwrap_or_default();
-    assert!(addresses().contains("*.any.example.org 3\n"), "each node takes visitors:\n{}", addresses());
+    assert!(addresses().contains("*.any.example.org 3\n"), "the DNS records must list all three nodes:\n{}", addresses());
     script(&json!(["short.example.org"]));
     project.ok(&["apply", "--yes"]);
     wait_until(SOON, "the records of the removed name are removed", || addresses().contains("*.any.example.org 0\n"), addresses);

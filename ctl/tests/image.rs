@@ -33,7 +33,7 @@ impl Machine {
         Machine { disk, child }
     }
 
-    /// Runs `disco` over the node's control socket, as on that machine.
+    /// Runs `disco` over the node's control socket, as a user on that machine would.
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(DISCO);
         command.args(args).arg("--socket").arg(self.disk.join("data/control.sock")).env("NO_COLOR", "1").stdin(Stdio::null());
@@ -119,7 +119,7 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     // second `disco scale` changes the desired number of nodes.
     let wants = |nodes: u64| seen(&|status| status["cluster"]["nodes"] == nodes).is_some();
     let waiting = leader.command(&["scale", "5"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("disco starts");
-    wait_until(SOON, "five to be wanted", || wants(5), all_logs);
+    wait_until(SOON, "the desired number of nodes to be five", || wants(5), all_logs);
     let mut other = leader.command(&["scale", "4"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
     let output = waiting.wait_with_output().expect("this test made it");
     let _ = other.kill();

@@ -10,7 +10,7 @@ use common::{Project, image::archive, kill_together, rounds, wait_until};
 use std::{fs, process::Command, time::Duration};
 
 const SOON: Duration = Duration::from_secs(20);
-/// For how many seconds new connections to a service may fail. The service `two` has two copies, `one` has only one.
+/// How long new connections to each service may fail, in seconds. The service `two` has two copies, and `one` has a single copy.
 const PROMISED: [(&str, f64); 2] = [("two", 3.0), ("one", 15.0)];
 /// The number of seconds within which connections to an unresponsive node must be reset.
 const RESET_WITHIN: f64 = 16.0;
@@ -60,8 +60,8 @@ fn longest_gap(caller: u32, service: &str, since: f64) -> f64 {
     times(caller, service).windows(2).filter(|pair| pair[1] > since).map(|pair| pair[1] - pair[0]).fold(0.0, f64::max)
 }
 
-/// Waits until the task of `caller` is alone on its node, and the tasks of `one` and `two` run on the other two nodes. As long as this is
-/// not so, the function restarts `one` and `two`, so that the cluster places their tasks again.
+/// Waits until the task of `caller` is alone on its node, and the tasks of `one` and `two` run on the other two nodes. Until then, the
+/// function keeps restarting `one` and `two`, so that the cluster places their tasks again.
 fn spread(project: &Project) {
     let node = |service: &str| project.tasks(service).first().map(|task| task.node.clone());
     let is_spread = || {
@@ -142,7 +142,7 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     );
     // The server itself ends an idle connection after 60 s.
     assert!(reset < 2.0 * RESET_WITHIN, "the idle connection ended only after {reset} s");
-    assert_eq!(failed, None, "seconds after the cut at which a connection to `two` failed");
+    assert_eq!(failed, None, "no connection to `two` may fail (the value is in seconds after the cut)");
     drop(cable);
     project.wait_for_managers(3, SOON);
 }

@@ -97,11 +97,11 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
         // busybox's wget crashes if it is linked statically with glibc.
         let get = |host: &str| text(&run(&format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {host} 5432")).stdout);
         wait_until(SOON, &format!("{caller} to reach db"), || get("db").ends_with("data\n"), || project.tell());
-        assert!(get("other.name").ends_with("data\n"), "a link may have another name than its service");
-        assert!(get("127.0.0.1").ends_with("own\n"), "the caller's own program still has the port");
+        assert!(get("other.name").ends_with("data\n"), "a link must work under a name that differs from its service's");
+        assert!(get("127.0.0.1").ends_with("own\n"), "localhost must still reach the caller's own program");
         let mail = run(&format!("nc -w 5 mail {} </dev/null", external.port()));
-        assert_eq!(text(&mail.stdout), "outside\n", "a link may lead out of the cluster");
-        assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "nothing listens on this port");
+        assert_eq!(text(&mail.stdout), "outside\n", "a link to an external address must work");
+        assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "a connection to an unused port must fail");
         // A killed task starts again in a new network namespace, where its links must work too.
         kill(project.task_pids("web")[caller]);
         wait_until(SOON, &format!("{caller} to reach db again"), || get("db").ends_with("data\n"), || project.tell());
@@ -132,7 +132,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     project.ok(&["apply", "--yes"]);
     wait_until(SOON, "the link to be gone", || in_page("echo $STORE_HOST.") == ".\n", || project.tell());
 
-    // While all daemons hang, new connections still reach a task on another node.
+    // Freeze all daemons. New connections must still reach a task on another node.
     let all_show_page = || project.addresses().iter().all(|address| get(address, 8099).ends_with("page\n"));
     wait_until(SOON, "all nodes to show the page", all_show_page, || project.tell());
     let daemons: Vec<String> = project.running().iter().map(|(_, pid)| pid.to_string()).collect();

@@ -19,7 +19,7 @@ fn first() -> Project {
     project
 }
 
-/// A folder with the project `blog`, whose certificate the first folder has issued.
+/// A folder with the project `blog` and a certificate issued through the first folder.
 fn second(first: &Project) -> Project {
     let project = Project::new();
     for name in ["client.js", "cluster.js", "server.js"] {
@@ -76,7 +76,7 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     ci.write("cluster.js", &format!("export const project = 'blog';\n{}", declares("ci", 1)));
     assert!(text(&ci.disco(&["apply", "--yes"]).stderr).contains("project `ci` and nothing else"));
     first.ok(&["ca", "revoke", "deploy ci"]);
-    assert!(!ci.disco(&["status"]).status.success(), "a revoked certificate is refused");
+    assert!(!ci.disco(&["status"]).status.success(), "a revoked certificate must be refused");
     first.ok(&["project", "rm", "ci", "--yes"]);
 }
 

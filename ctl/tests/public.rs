@@ -37,7 +37,7 @@ fn declare(project: &Project, options: &str) {
     );
 }
 
-/// The addresses at which the nodes take visitors.
+/// The addresses at which the nodes accept visitors.
 fn ingresses(project: &Project) -> Vec<String> {
     let status = project.status().unwrap_or_default();
     let nodes = status["public"]["nodes"].as_array().cloned().unwrap_or_default();
@@ -130,7 +130,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         wait_until(SOON, &format!("{ingress} to show the page"), || is_page(&get(ingress, "example.org")), || project.tell());
         assert!(get(ingress, "other.example").starts_with("HTTP/1.1 404"));
         assert!(get(ingress, "www.example.org").contains("location: http://example.org/"));
-        assert!(is_page(&get(ingress, ingress)), "a person can try the page without DNS");
+        assert!(is_page(&get(ingress, ingress)), "the page must be reachable by IP address, without DNS");
     }
     let status = project.status().expect("the cluster answers");
     let shown = status["public"]["addresses"][0]["address"].as_str().unwrap_or_default();
@@ -157,7 +157,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     println!("{answers} requests, {} failed", failed.len());
     assert!(failed.is_empty(), "{} of {answers} requests failed, the first with {:?}", failed.len(), failed[0]);
 
-    // Each node prints its newest requests.
+    // `--tail` applies per node, so this prints the five newest requests of each node.
     let printed = project.ok(&["logs", "--requests", "hello", "--tail", "5", "--json"]);
     let lines: Vec<serde_json::Value> = printed.lines().map(|line| serde_json::from_str(line).expect("each line is JSON")).collect();
     let is_right = |line: &serde_json::Value| {
@@ -180,7 +180,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
 
     // If the process that serves visitors is killed, the node starts another one.
     let all = processes(project.path());
-    assert_eq!(all.len(), 3, "each node has a process for visitors");
+    assert_eq!(all.len(), 3, "each node must run `discod ingress`");
     for pid in &all {
         let about = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
         let (status, limits) = (about("status"), about("limits"));
@@ -191,7 +191,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
         kill(*pid);
     }
-    // The nodes may choose other ports now, because other clusters on this machine take and free them.
+    // The nodes may choose other ports now, because other clusters on this machine also open and close ports.
     let shows_page = || self::ingresses(&project).iter().filter(|ingress| is_page(&get(ingress, "example.org"))).count() == 3;
     wait_until(SOON, "each node to show the page again", || !all.iter().any(|pid| is_running(*pid)) && shows_page(), || project.tell());
     declare(&project, "replicas: 1");

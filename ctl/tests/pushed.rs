@@ -1,5 +1,5 @@
-//! Tests what users upload to a real cluster: images, files beside cluster.js, and the data of volumes. The nodes run containers, so the
-//! tests need root.
+//! Tests uploads to a real cluster: images, files beside cluster.js, and the data of volumes. The nodes run containers, so the tests need
+//! root.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -203,14 +203,15 @@ fn files_beside_the_script_are_sent_to_all_nodes_and_a_folder_that_is_written_to
     run(&["apply", "--yes"], 0);
     wait_for(&project, "web", 1, "two");
     project.write("data/index.html", "three");
-    assert!(run(&["plan"], 0).contains("nothing to change"), "the volume has its own content now");
+    assert!(run(&["plan"], 0).contains("nothing to change"), "changes to the folder must not affect the volume");
     assert!(run(&["volume", "ls"], 0).contains("data"));
     declare(&project, &serve("'./data:/www'", 2));
     assert!(run(&["plan"], 1).contains("`replicas` is at most 1 with the folder ./data"));
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A worker can ask only managers for an image. So a manager that lacks the image must fetch its files from another node and forward them.
+/// A worker can ask only managers for an image. So a manager that lacks the image must fetch the image's files from another node and
+/// forward them.
 #[test]
 fn a_worker_gets_an_image_that_only_another_worker_has() {
     let project = Project::new();
@@ -311,7 +312,7 @@ fn data_is_imported_given_up_and_brought_back() {
     project.ok(&["volume", "rm", "data", "--yes"]);
     let has_new_volume = || inspect("data")["number"] != volume["number"];
     wait_until(SOON, "the service to begin with an empty volume", has_new_volume, || project.tell());
-    assert!(project.ok(&["volume", "ls"]).contains("`disco volume restore data."), "it says how to bring the data back");
+    assert!(project.ok(&["volume", "ls"]).contains("`disco volume restore data."), "the list must say how to restore the data");
     project.ok(&["volume", "restore", "data", "--yes"]);
     wait_for(&project, "web", 1, "imported");
     assert_eq!(inspect("data")["number"], volume["number"]);
@@ -335,7 +336,7 @@ fn data_is_imported_given_up_and_brought_back() {
         let (code, said) = import(name, from);
         assert!(code != Some(0) && said.contains(why), "{name} {from}: {said}");
     }
-    assert!(!project.ok(&["volume", "ls", "--json"]).contains("\"more\""), "nothing is left of an interrupted import");
+    assert!(!project.ok(&["volume", "ls", "--json"]).contains("\"more\""), "an interrupted import must leave nothing behind");
     assert_eq!(import("more", "docker:old").0, Some(0));
     assert_eq!(inspect("more")["files"], 4);
     let removed = fs::read_to_string(folder.path().join("docker.removed")).expect("it was used");

@@ -1,4 +1,4 @@
-//! Tests `disco upgrade`: nodes change to another program while clients write, and return to the old program by themselves if the new one
+//! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old program by themselves if the new one
 //! fails.
 
 mod common;
@@ -56,7 +56,7 @@ fn digest(path: &Path) -> String {
 
 fn all_run(project: &Project, program: &Path) {
     let (wanted, programs) = (digest(program), programs(project));
-    assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "{programs:?} are not three that run {wanted}");
+    assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "three nodes must run {wanted}: {programs:?}");
 }
 
 /// Clients that write one value after the other. If a write fails, the client sends it to the next node with the same request id, until a
@@ -173,7 +173,7 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     writers.end(&project);
     assert_eq!(tasks(&project), before, "the tasks must continue");
 
-    // After a crash, a node must start with the program of the upgrade, not with the installed one.
+    // After a crash, a node must start with the upgraded program, not with the originally installed one.
     let (instance, pid) = project.running().into_iter().next().expect("three programs run");
     common::kill(pid);
     let is_back = || programs(&project).get(&instance) == Some(&digest(&newer)) && project.pid(&instance) != Some(pid);
@@ -192,7 +192,7 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
     let good = variant(folder.path(), "same");
     let project = cluster(&good);
     for (bad, why) in
-        [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "another state")]
+        [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "different states")]
     {
         let program = variant(folder.path(), bad);
         // Only a program that hangs uses up the whole time limit. Use a short limit in that case, to keep the test fast.
@@ -275,7 +275,7 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Tests the upgrade of a release that cannot replace its own program yet. The test follows the manual steps in docs/upgrades.md, and
+/// Tests upgrading from an old release that cannot replace its own program. The test follows the manual steps in docs/upgrades.md, and
 /// replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {

@@ -20,7 +20,7 @@ use std::{
 const STEP_LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(100);
 const COPY_BYTES: usize = 16 * 1024;
-/// The function `init()`, which client.js and cluster.js need.
+/// The function `init()`, which both client.js and cluster.js need.
 const INIT_JS: &str = r#"
 export async function init() {
     const provider = await LocalProvider.init({ name: "local" });
@@ -159,7 +159,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes a folder with copies of `disco` and `discod` from `bin_dir` and the scripts that `disco init` writes.
+    /// Makes a folder, copies `disco` and `discod` into it from `bin_dir`, and runs `disco init` there.
     pub fn init(bin_dir: &Path) -> Result<Cluster, ClusterError> {
         let folder = tempfile::Builder::new().prefix("disco-memprof-").tempdir();
         let folder = folder.map_err(|source| file_error("make a folder in", &std::env::temp_dir(), source))?;

@@ -2,8 +2,8 @@
 //! leader needs to launch nodes.
 //!
 //! The fake does not check signatures, and supports only three actions. This is enough to measure the leader's memory. The correctness of
-//! the EC2 client is tested elsewhere. A launched machine becomes a node with the configuration from its user data, and runs the same
-//! program as the first node.
+//! the EC2 client is tested elsewhere. A launched machine reads its node configuration from its user data, and runs the same program as the
+//! first node.
 
 use crate::cluster::copy_program;
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
@@ -170,7 +170,7 @@ fn answer(form: &Form, machines: &Mutex<Machines>) -> io::Result<String> {
             });
             format!("<instancesSet>{}</instancesSet>", items.collect::<String>())
         }
-        other => return Err(io::Error::other(format!("this EC2 cannot {other}"))),
+        other => return Err(io::Error::other(format!("the fake EC2 service does not support {other}"))),
     };
     Ok(format!("<{action}Response><requestId>r-1</requestId>{inner}</{action}Response>"))
 }

@@ -41,7 +41,7 @@ pub struct Identity {
 pub struct Plan {
     /// Connections, each with its own TLS session.
     pub connections: u32,
-    /// Requests a second over all connections.
+    /// Requests per second, over all connections together.
     pub requests_per_second: u32,
     /// One in this many requests is a durable write. The others are linearizable reads.
     pub one_write_in: u32,
@@ -52,7 +52,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Number of requests in all.
+    /// The total number of requests.
     pub fn planned(&self) -> u64 {
         u64::from(self.requests_per_second) * u64::from(self.seconds)
     }
@@ -74,7 +74,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Answers a second.
+    /// Answers per second.
     pub fn rate(&self) -> f64 {
         self.answered as f64 / self.took.as_secs_f64().max(0.001)
     }
@@ -141,7 +141,7 @@ pub(crate) fn write(address: &str, identity: &Identity, op: Op) -> Result<(), Lo
     answer.map(drop).map_err(|status| LoadError::Refused(status.message().to_owned()))
 }
 
-/// TLS settings that show this administrator's certificate.
+/// TLS settings that present this administrator's certificate.
 ///
 /// # Errors
 /// The certificate or key cannot be used.

@@ -56,9 +56,9 @@ impl Node {
     }
 }
 
-/// Other processes of the program that `root` runs. Each node has its own copy of the program, so they belong to the same node.
+/// Other processes that run the same program as `root`. Each node has its own copy of the program, so they belong to the same node.
 fn same_program(root: u32) -> Vec<u32> {
-    // Search only for a daemon: no other program leaves processes behind.
+    // Search only if `root` is a daemon: no other program leaves processes behind.
     let Some(program) = Program::of(root).filter(|program| program.path.ends_with(DAEMON)) else { return Vec::new() };
     let running = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = running.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
@@ -154,8 +154,8 @@ impl Children {
     }
 }
 
-/// Whether the process runs a different `discod` file from the root's. Such a process is a new instance that this node is starting, and
-/// that has no session of its own yet. That instance has its own sampler.
+/// Whether the process runs a different `discod` file from the root's. Such a process is a new instance that this node is starting. It has
+/// no session of its own yet, but is measured by its own sampler.
 fn is_other_node(root: u32, pid: u32) -> bool {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     program(pid).is_some_and(|exe| exe.ends_with(DAEMON) && Some(&exe) != program(root).as_ref())
@@ -240,7 +240,7 @@ mod tests {
         fs::remove_file(&programs[0]).expect("this test made the folder");
         assert!(copy(&programs[0]).is_ok_and(|status| status.success()));
         let upgraded = Sleeper::start(&programs[0]);
-        assert!(Node::of(upgraded.0.id()).others().contains(&runner.0.id()), "its program was replaced while it ran");
+        assert!(Node::of(upgraded.0.id()).others().contains(&runner.0.id()), "the runner must be found after its executable was replaced");
     }
 
     #[test]

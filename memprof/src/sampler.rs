@@ -36,7 +36,7 @@ pub struct Process {
     pub threads: u64,
     /// CPU time since it started, including that of ended threads.
     pub cpu: Duration,
-    /// How often its living threads went to sleep voluntarily. Each time is one wake-up.
+    /// How often its live threads have gone to sleep voluntarily. Each sleep counts as one wake-up.
     pub sleeps: u64,
 }
 
@@ -237,7 +237,7 @@ impl Sampler {
         self.pid
     }
 
-    /// Whether the root lives and is being sampled.
+    /// Whether the root process is alive and being sampled.
     pub fn alive(&self) -> bool {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }

@@ -1,6 +1,7 @@
 //! Records the measurements of each run as one JSON line, and draws their history in the terminal or as an SVG.
 //!
-//! A budget shows when a node takes too much memory. Only the figures of many runs show that a node's memory grows a little each week.
+//! The limits in `budgets.toml` catch a node that takes too much memory, but not memory use that creeps up from week to week. The history
+//! makes such slow growth visible.
 
 use crate::scenarios::Outcome;
 use serde::{Deserialize, Serialize};
@@ -15,7 +16,7 @@ use std::{
 /// One run of some scenarios.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// What `--version` of the measured program prints: version, commit, target.
+    /// The measured program's `--version` output: version, commit, target.
     pub build: String,
     /// For each state of the cluster, the largest value of each figure among all nodes.
     pub phases: BTreeMap<String, Figures>,
@@ -34,7 +35,7 @@ pub struct Figures {
     pub threads: u64,
     /// Percent of one core.
     pub cpu_percent: f64,
-    /// Wake-ups a second.
+    /// Wake-ups per second.
     pub wakeups_per_second: f64,
 }
 

@@ -1,8 +1,8 @@
 //! Compares a measurement with its budget. There are two limits: how much memory a node takes, and how much this memory grows when work is
 //! repeated.
 //!
-//! The limits are in `budgets.toml` and not in code, so that a change of the promised memory is easy to see. Other programs on the machine
-//! affect times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
+//! The limits are in `budgets.toml` and not in code, so that any change to them is easy to spot. Other programs on the machine affect
+//! times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
 
 use crate::sampler::Measured;
 use serde::Deserialize;
@@ -17,8 +17,8 @@ const PEAK_MAX: u64 = 18_000_000;
 const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
 /// How much anonymous memory may grow because of repeated work, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
-/// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests to
-/// lower the budget.
+/// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
+/// lowering the budget.
 const LOOSE: u64 = 2_000_000;
 
 /// The limit of one state.
@@ -64,7 +64,7 @@ impl Budget {
         exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
     }
 
-    /// Suggests to lower the budget if it is far above `largest`, the most that was measured in its state.
+    /// Suggests lowering the budget if it is far above `largest`, the highest value measured in this phase.
     pub fn loose_budget_note(&self, phase: &str, largest: u64) -> Option<String> {
         let (most, budget) = (megabytes(largest), megabytes(self.footprint_max));
         let note = || format!("{phase} used at most {most}, but its budget is {budget}; lower the budget in budgets.toml");
@@ -82,7 +82,7 @@ pub fn megabytes(bytes: u64) -> String {
     format!("{:.3} MB", bytes as f64 / 1e6)
 }
 
-/// All limits, by architecture (with Rust's names).
+/// All limits, by architecture (named as in `std::env::consts::ARCH`).
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(transparent)]
 pub struct Budgets(BTreeMap<String, Lines>);

@@ -15,7 +15,7 @@ use std::{
     thread,
 };
 
-/// The budget of a node that was built for tests, without optimization and with debug information. Only a leak takes more than this.
+/// The budget of a node that was built for tests, without optimization and with debug information. A node exceeds it only if it leaks.
 const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
 
 /// Samples processes until it is dropped. Then it prints a summary line. If a node exceeded its memory limit and the test has not failed

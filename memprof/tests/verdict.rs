@@ -55,7 +55,7 @@ fn the_measurement_distinguishes_one_megabyte_from_eleven() {
     let (small, large) = (Program::touching(1_000_000).measured(), Program::touching(11_000_000).measured());
     assert!(verdict(&small).is_empty(), "{:?}", verdict(&small));
     let more = large.anonymous - small.anonymous;
-    assert!((9_900_000..=10_100_000).contains(&more), "ten million bytes more were measured as {more}");
+    assert!((9_900_000..=10_100_000).contains(&more), "expected a difference of ten million bytes, but measured {more}");
 }
 
 #[test]

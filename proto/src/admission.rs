@@ -53,7 +53,7 @@ impl Admission {
     pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
-        // A TLS handshake takes memory too. So while memory is short, refuse all new connections if all places for known callers are taken.
+        // A TLS handshake takes memory too. So while memory is short, refuse new connections once the places for known callers are full.
         if is_short && table.count(Stage::Known) >= capacity.known {
             return None;
         }
@@ -83,7 +83,7 @@ impl Drop for Place {
 }
 
 impl Place {
-    /// Returns when this connection has to close to make room for another one.
+    /// Waits until this connection has to close to make room for another one.
     pub(crate) async fn evicted(&self) {
         // Nothing is ever sent: the table closes the channel by dropping the sender.
         let _ = self.closed.recv().await;
@@ -122,7 +122,7 @@ impl Place {
         OpenRequest(Arc::clone(self))
     }
 
-    /// Returns when the connection has had no open request for longer than its limit.
+    /// Waits until the connection has been idle (without an open request) for longer than its limit.
     pub(crate) async fn idle_too_long(&self) {
         let limits = &self.admission.limits;
         loop {

@@ -18,10 +18,10 @@ use smol::{
     channel::{Receiver, Sender},
 };
 
-/// The first byte of a connection that answers a request for a callback. No TLS record begins with this byte.
+/// The first byte that a node sends when it calls back. No TLS record begins with this byte.
 pub(crate) const CALLBACK_GREETING: u8 = b'C';
 
-/// A random number that identifies one request for a callback.
+/// A random number that identifies one callback request.
 pub type CallbackId = [u8; 16];
 
 /// The state of one port's callbacks: the callbacks that this process has requested, and the callbacks that it answers. Clones share this
@@ -32,7 +32,7 @@ pub struct Callbacks(Arc<Shared>);
 struct Shared {
     /// The callbacks that this process has requested and still waits for, by id.
     expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
-    /// Connections that this process has opened to answer a request for a callback, and that its server must serve.
+    /// Connections that this process has opened to call back. They wait here until its server serves them.
     made: (Sender<Async<TcpStream>>, Receiver<Async<TcpStream>>),
 }
 
@@ -49,8 +49,8 @@ impl fmt::Debug for Callbacks {
 }
 
 impl Callbacks {
-    /// Answers the request `id` of the node at `address`. The connection is then served by the server whose `ServerLimits` contain this
-    /// `Callbacks` value.
+    /// Calls back the node at `address`, in answer to its request `id`. The connection is then served by the server whose `ServerLimits`
+    /// contain this `Callbacks` value.
     ///
     /// # Errors
     /// The address cannot be reached.
@@ -60,7 +60,7 @@ impl Callbacks {
         self.0.made.0.send(socket).await.map_err(|error| error.to_string())
     }
 
-    /// Waits for the next connection of [`Callbacks::call_back`].
+    /// Waits for the next connection opened by [`Callbacks::call_back`].
     pub(crate) async fn next_made(&self) -> Async<TcpStream> {
         self.0.made.1.recv().await.expect("this value has the sender")
     }
@@ -70,7 +70,7 @@ impl Callbacks {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
         let _expecting = Expecting(self, id);
-        let gone = "the node cannot be called, and its own connection has ended";
+        let gone = "the node does not accept incoming connections, and its stream for callback requests has ended";
         requests.send(id).await.map_err(|_| gone)?;
         Ok(socket.recv().await.map_err(|_| gone)?)
     }
@@ -81,7 +81,7 @@ impl Callbacks {
         socket.read_exact(&mut greeting).await?;
         let [_, id @ ..] = greeting;
         let waiting = self.expected().remove(&id);
-        waiting.and_then(|channel| channel.try_send(socket).ok()).ok_or_else(|| io::Error::other("this node expects no such callback"))
+        waiting.and_then(|channel| channel.try_send(socket).ok()).ok_or_else(|| io::Error::other("unexpected callback id"))
     }
 
     fn expected(&self) -> MutexGuard<'_, BTreeMap<CallbackId, Sender<Async<TcpStream>>>> {

@@ -1,7 +1,7 @@
 //! The client side: one connection to one address. The first call opens the connection. If it breaks, the next call opens a new one.
 //!
-//! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts to connect, and
-//! later calls wait for that attempt. If the attempt fails, all waiting calls fail. An error names the address and the cause.
+//! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts a connection
+//! attempt, and later calls wait for it. If the attempt fails, all waiting calls fail. An error names the address and the cause.
 
 use std::{
     future::Future,
@@ -37,7 +37,7 @@ use crate::{
 
 const WINDOW_BYTES: u32 = 64 * 1024;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// How long a failed call waits for its connection to end. The connection's error names the cause better than the call's own error.
+/// How long a failed call waits for its connection to end. The connection's error describes the cause better than the call's does.
 const CAUSE_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits of one channel.
@@ -86,7 +86,7 @@ struct Shared {
 
 enum Target {
     Tcp(Arc<ClientConfig>),
-    /// The other node opens the connection when it receives an id through the `Sender`.
+    /// Sending an id through the `Sender` asks the other node to open the connection.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
@@ -108,12 +108,12 @@ struct Connection {
 
 struct ConnectionEnd {
     cause: OnceLock<String>,
-    /// Nothing is sent. The channel closes when `cause` is set, which wakes the receivers.
+    /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the receivers.
     end_receiver: smol::channel::Receiver<()>,
 }
 
 impl Channel {
-    /// A channel to a node's port (`host:port`). It connects with the first call.
+    /// A channel to a node's port (`host:port`). It connects on the first call.
     pub fn tcp(spawner: Spawner, address: String, tls: Arc<ClientConfig>, limits: ChannelLimits) -> Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
     }
@@ -164,7 +164,7 @@ impl Channel {
     /// # Errors
     /// The address cannot be reached, or the channel uses a Unix domain socket.
     pub async fn session(&self) -> Result<Session, Status> {
-        // Box this future, as `call` does. The future that connects is large, and without the box it would enlarge the caller's future.
+        // Box this future, as `call` does. It is large, and would otherwise inflate the caller's future.
         let connection = Box::pin(self.shared.open_connection()).await?;
         connection.session.ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
     }
@@ -254,7 +254,7 @@ impl Shared {
         if let Some(connection) = state.connection.as_ref().filter(|connection| !connection.sender.is_closed()) {
             return Ok(connection.clone());
         }
-        // Another call tried to connect while this one waited for the lock, and failed. Return the same error instead of trying again.
+        // Another call tried to connect and failed while this one was waiting for the lock. Return the same error instead of trying again.
         if self.failures.load(Ordering::Acquire) != failures_before {
             return Err(self.unreachable(&state.last_failure));
         }
@@ -295,7 +295,7 @@ impl Shared {
             Target::Tcp(tls) => (tls, dial(&self.address).await?),
             Target::Callback(tls, callbacks, requests) => {
                 let mut id = CallbackId::default();
-                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "the kernel gives no random numbers")?;
+                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "cannot get random numbers from the kernel")?;
                 (tls, callbacks.request(requests, id).await?)
             }
             Target::Unix(path) => {

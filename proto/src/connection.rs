@@ -24,9 +24,9 @@ use crate::{
     needs_no_certificate, takes_long,
 };
 
-/// How much memory one connection may take through HTTP/2.
+/// Limits on the memory that HTTP/2 may use for one connection.
 struct Http2Limits {
-    /// The flow-control window of each stream and of the connection: how many bytes the peer may send before this process has read them.
+    /// The flow-control window of each stream and of the connection: how many bytes the peer may send ahead of what this process has read.
     window_bytes: u32,
     send_buffer_bytes: usize,
     header_bytes_max: u32,
@@ -35,8 +35,8 @@ struct Http2Limits {
 
 const ANONYMOUS_LIMITS: Http2Limits =
     Http2Limits { window_bytes: 16 * 1024, send_buffer_bytes: 16 * 1024, header_bytes_max: 4 * 1024, streams_max: 8 };
-/// The largest number of open requests on a connection without a certificate; further ones are refused. A joining node sends one request at
-/// a time.
+/// The maximum number of open requests on a connection without a certificate; further requests are refused. A joining node sends one
+/// request at a time.
 const ANONYMOUS_REQUESTS_MAX: u32 = 4;
 /// The time limit for the graceful shutdown of a connection that has been idle for too long.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
@@ -143,7 +143,7 @@ where
 impl<S> Answerer<S> {
     /// Returns the reason to refuse this request, or `None` to accept it. The server checks this before it reads the body, because the body
     /// is what takes memory.
-    /// Requests between nodes pass even if no memory is left.
+    /// Requests between nodes are accepted even if no memory is left.
     fn refusal(&self, path: &str) -> Option<Refusal> {
         let is_anonymous = is_anonymous(&self.caller);
         if is_anonymous && !needs_no_certificate(path) {

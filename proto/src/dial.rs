@@ -23,7 +23,8 @@ pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
 }
 
 async fn resolve(address: &str) -> Result<Vec<SocketAddr>, String> {
-    // First try to parse the text as an IP address. Most targets are IP addresses, and a name lookup needs an extra thread.
+    // First try to parse the text as an IP address. Most targets are IP addresses, and this avoids the extra thread that a name lookup
+    // needs.
     if let Ok(address) = address.parse() {
         return Ok(vec![address]);
     }

@@ -12,14 +12,14 @@ use std::{
 
 use crate::source::Source;
 
-/// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the connection is protected
-/// for this long again after the handshake.
+/// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the protection starts again
+/// when the handshake ends.
 const NEW_FOR: Duration = Duration::from_secs(1);
 /// A member or an administrator without an open request counts as idle after this long.
 const IDLE: Duration = Duration::from_secs(5);
-/// How many sources of members and administrators are remembered.
+/// The maximum number of remembered sources. A source is remembered when a member or an administrator connects from it.
 const REMEMBERED_SOURCES_MAX: usize = 96;
-/// This credit is subtracted from the load of a remembered source, so that connections from there are preferred. This lets members
+/// Subtracted from the load of a remembered source, so that its connections are preferred. This lets members
 /// reconnect even if unknown callers fill the port from many different sources.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
@@ -30,9 +30,9 @@ pub(crate) enum Stage {
     AwaitingClientHello,
     /// The whole ClientHello has arrived, but the TLS handshake is not finished.
     Handshake,
-    /// The server answers requests of a caller that the service does not know.
+    /// The server answers requests from a caller that the service does not know.
     Unknown,
-    /// The server answers requests of a member or an administrator.
+    /// The server answers requests from a member or an administrator.
     Known,
 }
 
@@ -45,7 +45,7 @@ pub(crate) enum Party {
     Caller(u64),
 }
 
-/// The largest number of connections at each stage.
+/// The maximum number of connections at each stage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Capacity {
     pub awaiting_client_hello: usize,
@@ -65,11 +65,11 @@ impl Capacity {
     }
 }
 
-/// All connections. For each connection, the table stores a `T`, with which `admission` closes the connection.
+/// All connections. For each connection, the table stores a `T` that `admission` uses to close it.
 pub(crate) struct Table<T> {
     next: u64,
     open: BTreeMap<u64, Connection<T>>,
-    /// Sources from which members and administrators connected, the latest last.
+    /// Sources from which members and administrators have connected, oldest first.
     remembered_sources: VecDeque<Source>,
 }
 
@@ -91,10 +91,10 @@ struct Connection<T> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protection {
     None,
-    /// A new connection may evict this connection only if both have the same party, or if the new connection's party has a load that is
-    /// lower by at least 2.
+    /// A new connection may evict this connection only if both belong to the same party, or if the load of the newcomer's party is lower by
+    /// at least 2.
     New,
-    /// A new connection may evict this connection only if the new connection's party has a load that is lower by at least 2.
+    /// A new connection may evict this connection only if the load of the newcomer's party is lower by at least 2.
     Busy,
 }
 
@@ -155,8 +155,8 @@ impl<T> Table<T> {
         Ok(closed)
     }
 
-    /// Call this when the service does not know the caller any more. The connection stays open, so that the service can tell the caller the
-    /// reason. But from now on, other unknown callers can evict it.
+    /// Call this when the service no longer knows the caller. The connection stays open, so that the service can tell the caller why. But
+    /// from now on, other unknown callers can evict it.
     pub fn mark_unknown(&mut self, id: u64) {
         if let Some(connection) = self.open.get_mut(&id)
             && let (Stage::Known, Some(source)) = (connection.stage, connection.source)

@@ -7,9 +7,9 @@ use std::{error::Error, io};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
 
-/// The beginning of the text if this side rejected the peer's certificate for any reason other than expiry.
+/// The prefix of the error text when this side rejected the peer's certificate for any reason other than expiry.
 pub const WE_REJECTED_PEER_CERTIFICATE: &str = "its certificate is refused";
-/// How the text begins if the peer rejected our certificate.
+/// The prefix of the error text when the peer rejected our certificate.
 pub const PEER_REJECTED_OUR_CERTIFICATE: &str = "it refuses our certificate";
 
 /// The root cause of `error`, in a few words.
@@ -19,7 +19,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
             return explain_tls(tls);
         }
-        // When a peer is killed, it sends no close_notify, and rustls explains that at length. The error's kind is enough.
+        // When a peer is killed, it sends no close_notify, and rustls reports that with a long message. Use only the error's kind.
         if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
             return explain_io(io);
         }

@@ -1,8 +1,8 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must begin a TLS record, or be `LINK_GREETING` or `CALLBACK_GREETING`. So the server closes a connection
-//! with plain HTTP or random bytes before it allocates anything for TLS. The expensive part of the handshake begins only when the whole
-//! ClientHello has arrived, and only if the connection gets one of the limited slots (places) for handshakes.
+//! The first byte of a connection must begin a TLS record, or be `LINK_GREETING` or `CALLBACK_GREETING`. So if a client sends plain HTTP or
+//! random bytes, the server closes the connection before it allocates anything for TLS. The expensive part of the handshake begins only
+//! when the whole ClientHello has arrived, and only if the connection gets one of the limited slots (places) for handshakes.
 
 use std::{
     io,
@@ -96,7 +96,7 @@ pub(crate) async fn finish_handshake(
 }
 
 /// Reads and discards what the client still sends. Closing a socket with unread bytes resets the connection, and the client could then lose
-/// the TLS alert that says why it was refused. This function ends at the handshake's deadline at the latest.
+/// the TLS alert that says why it was refused. The handshake's deadline also applies to this function.
 async fn drain(mut socket: Async<TcpStream>) {
     let _ = socket.close().await;
     let mut rest = [0; 512];

@@ -1,6 +1,6 @@
 //! Connects smol's sockets, timers and executor to hyper.
 //!
-//! For a read, hyper passes a buffer that may be uninitialised, but `AsyncRead` of the crate `futures` needs an initialised buffer.
+//! For a read, hyper passes a buffer that may be uninitialised, but `futures::AsyncRead` needs an initialised buffer.
 //! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. This adapter reads into an
 //! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. One such buffer per connection would take memory
 //! for as long as the connection lives. But the buffer is needed only during a poll, so all connections of a thread share one buffer.
@@ -43,15 +43,15 @@ where
 /// Reads at most `wanted` bytes into this thread's buffer, and passes them to `take`.
 ///
 /// # Errors
-/// Returns the error of the stream's read.
+/// Reading from the stream fails.
 pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
     cx: &mut Context<'_>,
     wanted: usize,
     take: impl FnOnce(&[u8]),
 ) -> Poll<io::Result<usize>> {
-    // Move the buffer out of the cell instead of borrowing it. If the stream's read calls this function again, the inner call gets a new
-    // buffer, where a second borrow would panic.
+    // Move the buffer out of the cell instead of borrowing it. The stream's `poll_read` may call this function again, and a second borrow
+    // would panic. This way, the inner call just gets a new buffer.
     let mut scratch = SCRATCH.take();
     scratch.resize(SCRATCH_BYTES, 0);
     let read = Pin::new(stream).poll_read(cx, &mut scratch[..wanted.min(SCRATCH_BYTES)]);
@@ -121,7 +121,7 @@ impl hyper::rt::Timer for SmolTimer {
     }
 }
 
-/// Runs `future` for at most `limit`. `None`: it took longer.
+/// Runs `future` for at most `limit`. Returns `None` on timeout.
 pub async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     futures_lite::future::or(async { Some(future.await) }, async {
         async_io::Timer::after(limit).await;

@@ -7,23 +7,23 @@ use crate::{callback::Callbacks, tls::Session};
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
 pub struct ServerLimits {
-    /// The most connections from known callers (see `identify_caller`).
+    /// The maximum number of connections from known callers (see `identify_caller`).
     pub connections_max: usize,
-    /// The most connections that have not sent a complete ClientHello yet.
+    /// The maximum number of connections that have not sent a complete ClientHello yet.
     pub awaiting_client_hello_max: usize,
-    /// The most TLS handshakes at the same time.
+    /// The maximum number of concurrent TLS handshakes.
     pub handshakes_max: usize,
-    /// The most connections from unknown callers that are served after the handshake.
+    /// The maximum number of connections from unknown callers, counted after the handshake.
     pub unknown_callers_max: usize,
     /// Tells which callers the server knows.
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
-    /// Handles callbacks, which connect to nodes that cannot accept incoming connections. Covers both requesting and answering them.
+    /// Requests and answers callbacks. A callback is the way to reach a node that cannot accept incoming connections.
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// The most open requests on one connection. A lower, fixed limit applies to callers without a certificate.
+    /// The maximum number of open requests on one connection. A lower, fixed limit applies to callers without a certificate.
     pub streams_per_connection_max: u32,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
@@ -66,8 +66,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes a connection that carries links between services, and not requests. The byte `LINK_GREETING` has not been read from the socket
-/// yet.
+/// Takes over a connection that carries links between services instead of requests. The byte `LINK_GREETING` has not been read from the
+/// socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 

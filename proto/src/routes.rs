@@ -1,7 +1,7 @@
 //! Finds the service that a request names.
 //!
-//! A gRPC path is `/package.Service/Method`. The methods below also set each service's limits on message size, so that no caller
-//! of this crate can forget them.
+//! A gRPC path is `/package.Service/Method`. The methods below also set each service's limits on message size, so that users of this crate
+//! cannot forget to set them.
 
 use std::{
     convert::Infallible,
@@ -54,7 +54,7 @@ impl Routes {
         self.add(server.max_decoding_message_size(JOIN_BYTES_MAX.min(bytes)).max_encoding_message_size(bytes))
     }
 
-    /// Adds the service between nodes.
+    /// Adds the service that nodes use to call each other.
     #[must_use]
     pub fn peer<T: peer_server::Peer>(self, service: Arc<T>) -> Routes {
         let bytes = self.message_bytes_max;

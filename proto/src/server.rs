@@ -35,10 +35,11 @@ use crate::{
     tls::session_of,
 };
 
-/// Pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file descriptors.
+/// How long to pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file
+/// descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Connections to accept before other tasks of the executor run.
+/// How many connections to accept before yielding to the executor's other tasks.
 const ACCEPTS_IN_A_ROW: usize = 16;
 
 /// A socket that callers connect to.
@@ -53,13 +54,13 @@ impl Listener {
     /// Listens on `address`.
     ///
     /// # Errors
-    /// Another process uses the address, it belongs to another machine, or it is not allowed.
+    /// The address is already in use, it belongs to another machine, or permission to bind it is denied.
     pub fn tcp(address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Listener> {
         Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
     }
 
-    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left. So the caller
-    /// must hold the folder's lock, which proves that the earlier process has ended.
+    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left behind. So the
+    /// caller must hold the folder's lock, which proves that the earlier process has ended.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -127,7 +128,7 @@ async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, S
     }
 }
 
-/// Handles an error of accept(2), and returns it only if the listening socket itself is broken. Other errors concern only the new
+/// Handles an error from accept(2), and returns it only if the listening socket itself is broken. Other errors concern only the new
 /// connection, or mean that there are no free file descriptors, as during an attack. After these errors, the server pauses and continues to
 /// listen.
 async fn accept_failed(error: io::Error) -> io::Result<()> {
@@ -161,7 +162,7 @@ where
         let (spawner, service, limits) = (self.spawner.clone(), self.service.clone(), self.limits.clone());
         let deadline = Instant::now() + limits.handshake_timeout;
         let serving = async move {
-            // A future is allocated with the size of its largest state. During an attack, most connections never get past this first step.
+            // A future takes as much memory as its largest state. During an attack, most connections never get past this first step.
             // So the later steps are boxed, and take memory only when they begin.
             match until_evicted(&place, deadline, purpose_of(&socket)).await {
                 Ok(Purpose::Requests) => {}

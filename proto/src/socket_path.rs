@@ -1,5 +1,5 @@
-//! Provides short paths for socket files in deeply nested folders. The path of a socket may have only 107 bytes (unix(7), `sun_path`),
-//! although the path of a file may have 4095.
+//! Provides short paths for socket files in deeply nested folders. A socket path is limited to 107 bytes (unix(7), `sun_path`), although an
+//! ordinary path may be 4095 bytes long.
 //!
 //! On Linux, an open folder can be reached through the path of its file descriptor (in `/proc`), which is short.
 
@@ -13,7 +13,7 @@ use std::{
 /// The size of `sun_path` without its final zero.
 const SUN_PATH_BYTES_MAX: usize = 107;
 
-/// A short path of a socket file. The path may lead through a folder that this value keeps open, so it is valid only as long as the
+/// A short path to a socket file. The path may lead through a folder that this value keeps open, so it is valid only as long as the
 /// value exists.
 pub struct SocketPath {
     path: PathBuf,

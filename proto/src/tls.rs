@@ -2,7 +2,7 @@
 //! none yet.
 //!
 //! Resumption would keep tickets and session caches in memory, and would let a revoked node return without showing its
-//! certificate. The verifiers, which callers of this crate pass in, decide who may connect.
+//! certificate. Users of this crate pass in the verifiers that decide who may connect.
 
 use std::sync::Arc;
 

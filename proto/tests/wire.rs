@@ -22,7 +22,7 @@ use stage::{Stage, limits};
 use tonic::{Code, Status, body::Body};
 use tower_service::Service;
 
-/// Time limit for anything that ends by itself, long enough for a slow machine.
+/// The time limit for anything that is expected to finish on its own. It is long enough for a slow machine.
 const LONG: Duration = Duration::from_secs(100);
 
 fn question(key: &str) -> ReadRequest {
@@ -42,7 +42,7 @@ fn the_server_answers_a_call_and_knows_whether_the_caller_has_a_certificate() {
 
 type Asked = Pin<Box<dyn Future<Output = Option<String>>>>;
 
-/// Sends a request whose message announces more bytes than it has. Returns the gRPC status of the reply.
+/// Sends a request whose message is shorter than its length prefix says. Returns the gRPC status of the reply.
 fn half_a_request(channel: &mut Channel, path: &str) -> Asked {
     let begin = Bytes::from(vec![0, 0, 0, 4, 0, 10]);
     let frames = stream::once(Ok::<_, Status>(Frame::data(begin))).chain(stream::pending());
@@ -76,7 +76,7 @@ fn a_caller_without_a_certificate_is_refused_before_its_message_is_read() {
 
         // A caller without a certificate may send requests to join, but the server limits their size and how many are open at once.
         let join = proto::v1::JoinRequest { name: "x".repeat(20 * 1024), ..Default::default() };
-        let refused = stage.stranger(address).join_client().join(join).await.expect_err("20 KiB are too much for a request to join");
+        let refused = stage.stranger(address).join_client().join(join).await.expect_err("20 KiB is too large for a join request");
         assert_eq!(refused.code(), Code::OutOfRange, "{refused}");
         let mut open = Vec::new();
         for _ in 0..4 {
@@ -98,7 +98,7 @@ fn streams_run_both_ways() {
         for index in 0..5 {
             assert_eq!(replies.message().await.expect("the stream continues").expect("the server sends five replies").index, index);
         }
-        assert!(replies.message().await.expect("ends well").is_none());
+        assert!(replies.message().await.expect("the stream ends cleanly").is_none());
         let batches =
             futures_lite::stream::iter(0..100).map(|n| RaftBatch { messages: vec![vec![0; 1000]], to_member: n, ..Default::default() });
         channel.peer_client().raft(batches).await.expect("the server accepts all hundred messages");
@@ -165,8 +165,8 @@ fn a_connection_without_tls_is_closed_at_once() {
                 let _ = socket.shutdown(std::net::Shutdown::Write);
                 let mut answer = Vec::new();
                 let end = socket.read_to_end(&mut answer);
-                assert!(answer.len() < 64, "at most an alert");
-                assert!(!end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the server keeps the connection open");
+                assert!(answer.len() < 64, "the server must send nothing but a TLS alert");
+                assert!(!end.is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock), "the server must close the connection");
             })
             .await;
         }
@@ -223,7 +223,7 @@ fn a_connection_without_requests_is_closed() {
         let address = stage.listen(proto::ServerLimits { first_request_timeout: Duration::from_millis(200), ..limits() });
         let mut idle = stage.idle_tls(address, 1).await;
         let mut rest = Vec::new();
-        // The read may end with or without an error. The server first announces the end over HTTP/2, but this client does not answer.
+        // The read may end with or without an error. The server first announces the shutdown over HTTP/2, but this client does not answer.
         let end = futures_lite::AsyncReadExt::read_to_end(&mut idle[0], &mut rest);
         let closed = futures_lite::future::or(async { end.await.map_or(true, |_| true) }, async {
             smol::Timer::after(LONG).await;

@@ -1,7 +1,7 @@
 """A test cloud. It consists of moto (an AWS simulator, which checks signatures here), a proxy (proxy.py) and a metadata service.
 
 This program starts all parts on loopback addresses of their own and creates four users. Then it prints the environment variables
-that a client needs, one NAME=value per line, and `ready`. It ends, with all parts, when its standard input ends.
+that a client needs, one NAME=value per line, and `ready`. When its standard input closes, it stops all parts and exits.
 
   AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY   credentials of the user `disco`, who has the policy in docs/aws.md
   ADMIN_..., NOBODY_...                      credentials of a user with all permissions, and of one without any
@@ -31,7 +31,7 @@ IMAGE = {"state": "available", "public": True, "image_location": "amazon/ubuntu"
 
 
 def free(host):
-    """A port that no program uses at the moment."""
+    """Returns a port that is currently unused."""
     with socket.socket() as probe:
         probe.bind((host, 0))
         return probe.getsockname()[1]

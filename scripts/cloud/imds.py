@@ -15,13 +15,13 @@ TOKEN = "X-aws-ec2-metadata-token"
 
 class Imds:
     def __init__(self, role, issue, facts):
-        """`issue()` returns new credentials of the role as (key, secret, token, expires). `facts` maps paths to the texts to answer."""
+        """`issue()` returns new credentials of the role as (key, secret, token, expires). `facts` maps paths to response bodies."""
         self.role, self.issue, self.facts = role, issue, facts
         self.lock, self.tokens, self.issued, self.refused = threading.Lock(), {}, 0, 0
         self.keys = []
 
     def add_key(self, user, key):
-        """Lists a key of EC2 Instance Connect for 60 seconds."""
+        """Serves a key from EC2 Instance Connect for the next 60 seconds."""
         self.keys.append((f"/latest/meta-data/managed-ssh-keys/active-keys/{user}/", key, time.monotonic() + 60))
 
     def respond(self, method, path, headers, _body):

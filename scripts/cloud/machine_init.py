@@ -56,7 +56,8 @@ def mount_disk(folder, base, hidden):
         if not place.exists():
             place.mkdir(parents=True)
             os.setxattr(place, "trusted.overlay.opaque", b"y")
-    # Copy Debian's files. They cannot be a lower layer: they are inside the lower layer `/`, and overlayfs refuses nested layers.
+    # Copy Debian's files instead of mounting them as a lower layer: they are inside the lower layer `/`, and overlayfs refuses nested
+    # layers.
     subprocess.run(["cp", "-a", "--reflink=auto", f"{base}/.", upper], check=True)
     mount_over(upper, work, root)
 
@@ -111,7 +112,7 @@ curl -sf -H "X-aws-ec2-metadata-token: $token" "{metadata}/latest/meta-data/mana
 
 
 def provision(settings):
-    """Prepares the disk at the first start: the files of an image, and what cloud-init adds before sshd starts."""
+    """Prepares the disk at the first boot: writes the files that a cloud image has, and those that cloud-init adds before sshd starts."""
     user = settings["user"]
     for name, fields in (("passwd", 2), ("group", 2)):
         path = pathlib.Path("/etc", name)
@@ -186,7 +187,7 @@ def cloud_config(user_data):
 
 
 def run_user_data(user_data, environment):
-    """Runs the commands in the user data, like cloud-init at the end of the first start, with the output in the same file."""
+    """Runs the commands in the user data, as cloud-init does at the end of the first boot. The output goes to cloud-init's log file."""
     log = os.open("/var/log/cloud-init-output.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -496,7 +497,7 @@ def wait_for_sshd(address):
     deadline = time.monotonic() + 15
     while not listens(address):
         if time.monotonic() > deadline:
-            raise SystemExit("sshd does not listen")
+            raise SystemExit("sshd is not listening")
         time.sleep(0.01)
 
 
@@ -506,7 +507,7 @@ def main():
     environment = settings.get("environment", {})
     real = settings["systemd"] == "real"
     if listens(settings["address"]):
-        raise SystemExit(f"something listens at {settings['address']}:22 already")
+        raise SystemExit(f"something is already listening at {settings['address']}:22")
     if real:
         take_control_group(folder)
     public = os.open(folder / "host_key.pub", os.O_WRONLY | os.O_CREAT, 0o644)

@@ -23,7 +23,7 @@ ADDRESSES = {"privateIpAddress", "ipAddress", "publicIp", "publicIpAddress"}
 
 
 class Machine:
-    """The machine of one instance. Its own thread runs its orders (start, stop, remove) one after the other."""
+    """The machine of one instance. A dedicated thread carries out the machine's orders (start, stop, remove) one at a time."""
 
     def __init__(self, machines, id, address, arguments):
         self.machines, self.id, self.address, self.arguments = machines, id, address, arguments
@@ -34,7 +34,7 @@ class Machine:
 
     @property
     def starting(self):
-        """Whether the machine has an order to start and does not answer yet."""
+        """Whether the machine has been told to start but does not answer yet."""
         return self.starts > 0
 
     def work(self):
@@ -67,7 +67,7 @@ class Machines:
         self.metadata = {}
 
     def sweep(self):
-        """Removes machines that are left because their test cloud was killed."""
+        """Removes machines that were left behind when their test cloud was killed."""
         for folder in pathlib.Path("/var/tmp").glob(FOLDERS + "*"):
             owner = folder.name.removeprefix(FOLDERS).partition("-")[0]
             with contextlib.suppress(FileNotFoundError):
@@ -83,7 +83,7 @@ class Machines:
     # --- called by the proxy -----------------------------------------------------------------------------------------
 
     def changed(self, request, root):
-        """Called when instances were launched, started, stopped or terminated: gives the orders to their machines."""
+        """Called after instances were launched, started, stopped or terminated. Does the same to their machines."""
         for item in root.find("instancesSet"):
             id = item.findtext("instanceId")
             with self.lock:
@@ -127,7 +127,7 @@ class Machines:
         return Machine(self, id, address, arguments)
 
     def rewrite(self, request, root):
-        """Replaces the addresses in moto's answer by working ones, and the states by those of the machines."""
+        """Rewrites moto's answer so that it has working addresses and the real states of the machines."""
         if request.action == "ImportKeyPair":
             self.imported(request.form["KeyName"], request.form["PublicKeyMaterial"])
         for element in root.iter():
@@ -143,7 +143,7 @@ class Machines:
     # --- addresses ---------------------------------------------------------------------------------------------------
 
     def map(self, address):
-        """The loopback address for an address of moto. A loopback address is returned unchanged."""
+        """The loopback address that stands for one of moto's addresses. A loopback address is returned unchanged."""
         with self.lock:
             if address in self.mapped.values():
                 return address
@@ -187,7 +187,7 @@ class Machines:
     def end(self):
         with self.lock:
             begun, self.all = [*self.all.values(), *self.ending], {}
-        # Wait until each machine has carried out its orders: `end-all` would miss a machine that is only now being started.
+        # Wait until each machine has carried out its orders: `end-all` would miss a machine that is still starting.
         for machine in begun:
             machine.end()
         self.run("end-all")

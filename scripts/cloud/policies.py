@@ -57,7 +57,7 @@ def allows(statement, action, arn, context):
 
 
 def refused(documents, form, region):
-    """The first resource of a launch that these policies do not allow; None if they allow the launch."""
+    """The first resource in a launch for which these policies give no permission; None if they allow the launch."""
     statements = [statement for document in documents for statement in document["Statement"]]
     for arn, context in resources(form, region):
         if not any(allows(statement, "ec2:RunInstances", arn, context) for statement in statements):

@@ -5,8 +5,8 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - A client token makes RunInstances idempotent. The same token with other parameters is the error IdempotentParameterMismatch.
   - If the client's clock is wrong by more than five minutes, the error is RequestExpired.
   - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (On EC2, the lag can be 30 s or more.)
-  - Lists have pages, even if moto returns the whole list. The setting `page` limits the size of a page.
-  - Error codes and fingerprints have EC2's form where moto uses another one.
+  - Lists are paginated, even if moto returns the whole list. The setting `page` limits the size of a page.
+  - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch only what its policies allow (policies.py).
   - On demand: throttling, server errors, lost requests and lost answers.
 
@@ -14,7 +14,7 @@ Tests control the proxy at a second address, with JSON:
 
   POST /settings {"lag": 3.0, "page": 5, "clock_ahead": 3600}
   POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see Faults; "*" means every action
-  POST /role     {"name": "disco-demo-a0000000"}: returns credentials of this role, as its machines get them
+  POST /role     {"name": "disco-demo-a0000000"}: returns the credentials that a machine with this role would get
   GET  /log      returns the newest 5000 requests since the last DELETE /log    DELETE /log, DELETE /faults
 """
 
@@ -57,7 +57,7 @@ def parse(body):
 
 
 def in_words_of_ec2(request, reply):
-    """Replaces the error code of moto's answer by the one that EC2 uses."""
+    """Replaces the error code in moto's answer with the one that EC2 uses."""
     ids = [value for key, value in request.form.items() if key.startswith("InstanceId.")]
     malformed = any(not re.fullmatch("i-([0-9a-f]{8}|[0-9a-f]{17})", id) for id in ids)
     codes = {"AccessDenied": "UnauthorizedOperation", "InvalidInstanceType.NotFound": "InvalidParameterValue",
@@ -97,11 +97,11 @@ class Request:
 
 
 class Faults:
-    """The faults that a test ordered, and how often each one still happens."""
+    """The faults that a test has requested, and how many more times each one will occur."""
 
     # throttle: the request is refused because of too many requests, and changes nothing.
-    # error_before, error_after: the answer is a server error. Only with error_after is the request carried out.
-    # lose_request, lose_reply: the connection ends without an answer. Only with lose_reply is the request carried out.
+    # error_before, error_after: the answer is a server error. error_after carries out the request, error_before does not.
+    # lose_request, lose_reply: the connection ends without an answer. lose_reply carries out the request, lose_request does not.
     # slow, late: the answer comes after `seconds`. `slow` carries out the request after this delay, `late` before it.
     # refuse: the request is refused with `code` and the HTTP status `status` (400 by default), and changes nothing.
     # pretend: the answer is an empty JSON object with the status 200, but the request changes nothing.
@@ -263,13 +263,13 @@ class Proxy:
         return None if root is None else root.findtext(".//RoleName")
 
     def credentials_of(self, role):
-        """New credentials of a role, as a machine with this role gets them."""
+        """Issues new credentials for a role, like those that a machine with this role would get."""
         key, secret, token, expires = self.issue(role)
         self.roles[key] = role
         return key, secret, token, expires
 
     def may_not_launch(self, request):
-        """The first resource of a launch that the role's policies do not allow. None if all are allowed. Also None if the signature
+        """The first resource in a launch that the role may not use. None if all are allowed. Also None if the signature
         is wrong, because moto then refuses the request."""
         documents, credentials = self.policies.get(self.roles.get(request.key)), self.known.get(request.key)
         if documents is None or not request.has_signature_of(credentials):
@@ -453,7 +453,7 @@ class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, request, client_address):
-        pass  # tests close connections on purpose, so this is no error
+        pass  # tests close connections on purpose, so this is not an error
 
 
 def serve(address, respond, clock=time.time):
@@ -464,7 +464,7 @@ def serve(address, respond, clock=time.time):
 
 
 def orders(proxy):
-    """Answers the requests with which tests control the proxy."""
+    """Answers the control requests that tests send to the proxy."""
 
     def respond(method, path, _headers, body):
         said = {}

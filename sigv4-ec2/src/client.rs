@@ -1,6 +1,6 @@
 //! The client: signs requests, sends them, repeats them if necessary, and reads the answers.
 //!
-//! Calls of the client block, and the client starts no threads. It stores the services' addresses, the last credentials and one idle
+//! All calls are blocking, and the client starts no threads. It stores the services' addresses, the last credentials and one idle
 //! connection. Clones share this data.
 
 use crate::{
@@ -30,7 +30,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
 /// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two clocks differ by less than this constant, the
 /// client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
-/// Maximum number of pages that the client reads of one listing: ten thousand items.
+/// The maximum number of pages that the client reads for one listing. That is ten thousand items.
 const PAGES_MAX: u32 = 100;
 
 /// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
@@ -70,7 +70,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`: for EC2, and also for IAM unless
+    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`. It applies to EC2, and also to IAM unless
     /// [`Builder::iam_endpoint`] is set.
     pub fn endpoint(mut self, url: impl Into<String>) -> Builder {
         self.ec2 = Some(url.into());
@@ -95,7 +95,7 @@ impl Builder {
         self
     }
 
-    /// Uses these environment variables instead of those of the process, for custom addresses, credentials and trusted roots.
+    /// Reads custom addresses, credentials and trusted roots from these variables instead of the process's environment.
     pub fn environment(mut self, environment: Environment) -> Builder {
         self.environment = environment;
         self
@@ -216,7 +216,7 @@ impl Client {
         &self.shared.ec2.url
     }
 
-    /// A copy of this client whose EC2 calls change nothing. Each call ends with an error; [`Error::is_dry_run_passed`] tells whether the
+    /// A copy of this client whose EC2 calls change nothing. Each call returns an error; [`Error::is_dry_run_passed`] tells whether the
     /// real call would have been allowed.
     pub fn dry_run(&self) -> Client {
         Client { shared: Arc::clone(&self.shared), dry_run: true }
@@ -237,7 +237,7 @@ impl Client {
         Ok(Form::new(action, IAM_VERSION))
     }
 
-    /// The time at which a call that begins now must end, as a value of [`Clock::since_start`].
+    /// The deadline for a call that begins now, as a value of [`Clock::since_start`].
     pub(crate) fn deadline(&self) -> Duration {
         self.shared.clock.since_start().saturating_add(self.shared.time_limit)
     }
@@ -395,7 +395,7 @@ impl Client {
         shifted.unwrap_or(now)
     }
 
-    /// Switches the client to the service's time if the client's time is wrong enough to explain a refusal. Returns whether it did so.
+    /// Adopts the service's time if the client's clock is off by enough to explain a refusal. Returns whether it did so.
     fn set_clock(&self, service_time: SystemTime) -> bool {
         if secs_between(self.now(), service_time).abs() < SKEW_MIN_SECS {
             return false;
@@ -405,8 +405,7 @@ impl Client {
     }
 
     fn credentials(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
-        // Hold the lock while the source provides credentials, so that other calls wait for the same credentials and do not also ask the
-        // source.
+        // Hold the lock while the source provides credentials, so that other calls wait for the result instead of asking the source too.
         let mut cached = self.shared.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let is_valid_at = |known: &Credentials, at: SystemTime| known.expires.is_none_or(|expires| expires > at);
         match &*cached {

@@ -1,7 +1,7 @@
 //! The addresses of a region's services.
 //!
 //! Each region belongs to a partition, and partitions have different accounts and domains. The names are those of AWS's
-//! "endpoints.json". The first letters of a region's name tell its partition, so new regions need no change here.
+//! "endpoints.json". The prefix of a region's name determines its partition, so new regions need no change here.
 
 /// The address of a service, together with the region and the service name that a signature needs.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -26,7 +26,7 @@ pub(crate) struct Partition {
 
 const AWS: Partition = partition("aws", "amazonaws.com", "iam.amazonaws.com", "us-east-1");
 
-/// The first letters of a region, and its partition. The order matters, because `us-isob-` also begins with `us-iso`.
+/// Maps the prefix of a region's name to its partition. The order matters, because `us-isob-` also begins with `us-iso`.
 const PARTITIONS: [(&str, Partition); 7] = [
     ("cn-", partition("aws-cn", "amazonaws.com.cn", "iam.cn-north-1.amazonaws.com.cn", "cn-north-1")),
     ("us-gov-", partition("aws-us-gov", "amazonaws.com", "iam.us-gov.amazonaws.com", "us-gov-west-1")),

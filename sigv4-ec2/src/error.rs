@@ -1,4 +1,4 @@
-//! The errors of a call, sorted by what the caller can do about them.
+//! The errors of a call, grouped by what the caller can do about them.
 
 use crate::{SignError, credentials::CredentialsError};
 use std::{fmt, time::Duration};
@@ -94,7 +94,7 @@ pub enum Error {
 /// How much of an error's text is kept, in bytes.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// Keeps only the beginning of a text from the service, because errors may stay in memory for long.
+/// Keeps only the beginning of a text from the service, because errors may stay in memory for a long time.
 pub(crate) fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
     text.shrink_to_fit();
@@ -147,7 +147,7 @@ pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
 
-/// Generates the enum and the conversions from and to text, so that they cannot differ.
+/// Generates the enum and the conversions from and to text, so that they stay in sync.
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// An error code of EC2 or IAM. Unknown codes keep their text.
@@ -314,7 +314,7 @@ impl ErrorCode {
         matches!(self, InternalError | InternalFailure | Unavailable | ServiceUnavailable)
     }
 
-    /// The requested resource does not exist, or a part of AWS does not know it yet.
+    /// The requested resource does not exist, or is not yet visible everywhere in AWS.
     pub fn is_not_found(&self) -> bool {
         self.as_str().ends_with(".NotFound") || *self == ErrorCode::NoSuchEntity
     }
@@ -324,7 +324,7 @@ impl ErrorCode {
         self.as_str().ends_with(".Duplicate") || *self == ErrorCode::EntityAlreadyExists
     }
 
-    /// There is no free machine, it is too expensive, or the account has reached a limit. Another type, zone or market may work.
+    /// No machine is available, the spot price is too high, or the account has reached a limit. Another type, zone or market may work.
     pub fn is_capacity(&self) -> bool {
         use ErrorCode::{InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow};
         let known =

@@ -1,4 +1,4 @@
-//! Tags, and conditions for listings. Requests use both for many kinds of resources.
+//! Tags, and filters for listings. Requests use both for many kinds of resources.
 
 use std::collections::BTreeMap;
 

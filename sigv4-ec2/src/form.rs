@@ -1,4 +1,4 @@
-//! The request of the Query API: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
+//! The body of a Query API request: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
 //!
 //! The form is percent-encoded only once, and sent exactly like this, because the signature covers the encoded text.
 
@@ -90,7 +90,7 @@ pub(crate) fn encode(value: &str, into: &mut String) {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => into.push(char::from(byte)),
             b' ' => into.push('+'),
-            _ => write!(into, "%{byte:02X}").expect("a String takes everything"),
+            _ => write!(into, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Sends one request and reads one answer: a text of limited length.
+//! Sends one request and reads its answer as text, up to a size limit.
 //!
 //! Every wait has a limit. Redirects are not followed, because a signature is valid for one address only. Buffers are small,
 //! because a caller may have only a few megabytes of memory.

@@ -37,7 +37,7 @@ pub struct PublicKeyError {
 const LINE_BYTES_MAX: usize = 8 << 10;
 
 impl PublicKey {
-    /// Reads one line of OpenSSH's format.
+    /// Parses one line in OpenSSH's format.
     ///
     /// # Errors
     /// The line is malformed, or the key is neither RSA nor ED25519: EC2 refuses other kinds.

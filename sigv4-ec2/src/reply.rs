@@ -1,12 +1,12 @@
-//! Reads the values that are needed from the Query API's answer (XML).
+//! Extracts values from the Query API's XML answers.
 //!
-//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped, because AWS adds some every month. If a
+//! The XML tree stays in memory only while an operation reads it. Unknown elements are skipped, because AWS adds new ones every month. If a
 //! required element is missing, the error names that element.
 
 use crate::{Error, Tags};
 use roxmltree::{Document, Node, ParsingOptions};
 
-/// The most XML nodes in one answer. A page of a thousand instances has about 150,000.
+/// The maximum number of XML nodes in one answer. A page of a thousand instances has about 150,000.
 const NODES_MAX: u32 = 400_000;
 
 /// Reads `text` as XML.
@@ -133,7 +133,7 @@ mod tests {
         }
     }
 
-    /// A recursive parser would overflow the stack, which has 2 MiB in a test, and end the process.
+    /// A recursive parser would overflow the test thread's 2 MiB stack and abort the process.
     #[test]
     fn deeply_nested_elements_do_not_overflow_the_stack() {
         let levels = 100_000;

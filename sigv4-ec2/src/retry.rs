@@ -1,4 +1,4 @@
-//! Decides whether a request is sent again, and after which pause.
+//! Decides whether to retry a request, and how long to wait first.
 //!
 //! The client repeats a request only if the repetition does no harm. After a refusal because of too many requests, the client repeats any
 //! request. After a lost answer, it repeats the request only if a second delivery changes nothing. This is true for reading, deleting and
@@ -20,7 +20,7 @@ const SHORTEST: Duration = Duration::from_millis(50);
 pub(crate) enum Idempotency {
     /// Two deliveries have the same effect as one.
     Idempotent,
-    /// The service does the work twice. So the client repeats a request only if the service has certainly not carried out the first one.
+    /// The service does the work twice. So the client repeats a request only if it is certain that the first one was not carried out.
     NotIdempotent,
 }
 

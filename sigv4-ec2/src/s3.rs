@@ -46,7 +46,7 @@ pub struct Objects {
 struct Call<'a> {
     method: &'static str,
     url: String,
-    /// The first byte, and the number of bytes.
+    /// The offset and the length of the byte range to read.
     range: Option<(u64, u64)>,
     /// The file to send, and its SHA-256.
     body: Option<(&'a File, &'a str)>,
@@ -62,7 +62,7 @@ impl S3 {
     /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
     ///
     /// # Errors
-    /// The storage refuses, or cannot be reached.
+    /// The service refuses the request, or cannot be reached.
     pub fn put(&self, key: &str, file: &File, sha256: &str) -> io::Result<()> {
         self.call(&Call { body: Some((file, sha256)), ..self.about("PUT", key) }).map(drop)
     }
@@ -86,7 +86,7 @@ impl S3 {
         }
     }
 
-    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the page before.
+    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the previous page.
     ///
     /// # Errors
     /// As for `put`, or the answer is not a list.
@@ -164,7 +164,7 @@ impl S3 {
     }
 }
 
-/// Percent-encoding as Signature Version 4 demands it. `also` lists further bytes that are left unencoded.
+/// Percent-encoding as required by Signature Version 4. `also` lists further bytes that are left unencoded.
 fn encoded(text: &str, also: &[u8]) -> String {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
     text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()

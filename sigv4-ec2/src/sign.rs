@@ -37,7 +37,7 @@ pub struct Scope<'a> {
     pub region: &'a str,
     /// For example `ec2`.
     pub service: &'a str,
-    /// The present time. AWS refuses a request if this time is wrong by more than some minutes.
+    /// The present time. AWS refuses a request if this time is off by more than a few minutes.
     pub at: SystemTime,
 }
 
@@ -177,7 +177,7 @@ mod tests {
     fn the_error_for_an_invalid_address_names_it() {
         let credentials = Credentials::new("AKIDEXAMPLE", "secret", None);
         let error =
-            sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH).err().expect("a space is no part of a host");
+            sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH).err().expect("a host cannot contain a space");
         assert!(error.to_string().contains("https://exa mple/"));
     }
 }

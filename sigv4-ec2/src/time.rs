@@ -68,7 +68,7 @@ pub(crate) fn parse_rfc3339(text: &str) -> Option<SystemTime> {
 /// Writes a time in the same format, to the second.
 pub(crate) fn rfc3339(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
-    DateTime::from_secs(seconds.cast_signed()).fmt(Format::DateTime).expect("no clock of Linux reaches the year 10000")
+    DateTime::from_secs(seconds.cast_signed()).fmt(Format::DateTime).expect("a Linux clock cannot reach the year 10000")
 }
 
 /// Parses `Sun, 06 Nov 1994 08:49:37 GMT`, the format in which servers must write dates (RFC 9110, 5.6.7).

@@ -66,7 +66,7 @@ fn request(stream: &mut impl Read) -> String {
 
 fn reply(stream: &mut impl Write, status: &str, body: &str) {
     let text = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    // Writing fails if the client has closed the connection, for example at its time limit. That is no failure of the test.
+    // Writing fails if the client has closed the connection, for example at its time limit. That is not a test failure.
     let _ = stream.write_all(text.as_bytes());
     let _ = stream.flush();
 }
@@ -220,7 +220,7 @@ fn https_works_only_with_a_certificate_of_a_trusted_ca() {
     assert!(builder(format!("https://{address}")).trusted_roots("").build().is_err());
 }
 
-/// Tests two metadata services. One is busy only for the first request for a token. The other is busy for all requests.
+/// Tests two metadata services. One is busy only for the first token request. The other is always busy.
 #[test]
 fn a_busy_metadata_service_is_asked_again_and_not_treated_as_missing() {
     for (status, found) in [("503 Busy", true), ("503 Always", false)] {

@@ -125,7 +125,7 @@ fn all_published_signatures_are_reproduced() {
             wrong.push(folder.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
     }
-    assert!(wrong.is_empty(), "other signatures than published: {wrong:?}");
+    assert!(wrong.is_empty(), "these cases do not match their published signatures: {wrong:?}");
     assert_eq!(compared, 38);
 }
 
@@ -141,7 +141,7 @@ fn a_path_is_encoded_twice_where_the_service_wants_it() {
         let signed = fs::read_to_string(folder.join("header-signed-request.txt")).expect("every case has one");
         let published = signed.split("Signature=").nth(1).and_then(|rest| rest.lines().next()).expect("a signature");
         let key = signed.split("Credential=").nth(1).and_then(|rest| rest.split('/').next()).expect("a key");
-        // The test suites from which these two cases come publish the secrets beside the keys.
+        // These secrets are public: they appear next to the keys in the original test suites.
         let secret =
             if key == "ANOTREAL" { "notrealrnrELgWzOk3IfjzDKtFBhDby" } else { "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY" }.to_owned();
         let context = Context {

@@ -1,9 +1,9 @@
 //! Encrypts and decrypts files with a passphrase. The files have the format of [age](https://c2sp.org/age), version 1, so that `age -d`
 //! opens them without Disco.
 //!
-//! The header has a random file key, encrypted with a key that scrypt derives from the passphrase. scrypt needs 256 MB of memory, which a
-//! node does not have. So the user's machine creates the header once, and nodes reuse the header for many files. This is safe, because the
-//! key of each file's content is derived from the file key and a new random nonce.
+//! The header contains a random file key, encrypted with a key that scrypt derives from the passphrase. scrypt needs 256 MB of memory,
+//! which a node does not have. So the user's machine creates the header once, and nodes reuse the header for many files. This is safe,
+//! because the key of each file's content is derived from the file key and a new random nonce.
 
 use crate::seal::random;
 use base64::{Engine, prelude::BASE64_STANDARD_NO_PAD as BASE64};
@@ -25,7 +25,7 @@ const TAG_BYTES: usize = 16;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AgeError {
     /// The file does not begin with the header of a passphrase-encrypted `age` file.
-    #[error("it is not a file of `age` with a passphrase")]
+    #[error("it is not a passphrase-encrypted `age` file")]
     Format,
     /// The passphrase is wrong, or the header is damaged. The two cases cannot be distinguished.
     #[error("the passphrase is wrong")]
@@ -35,7 +35,7 @@ pub enum AgeError {
     Damaged,
 }
 
-/// A header and the file key in it. This value encrypts and decrypts files without the passphrase, so it must be kept as secret as the
+/// A header and the file key in it. A `Key` can encrypt and decrypt files without the passphrase, so it must be kept as secret as the
 /// content of those files.
 pub struct Key {
     file_key: [u8; 16],
@@ -184,7 +184,7 @@ mod tests {
 
     #[test]
     fn a_stored_key_makes_different_files_that_the_passphrase_opens() {
-        let key = Key::from_bytes(&Key::new(b"right", 2).to_bytes()).expect("these are its bytes");
+        let key = Key::from_bytes(&Key::new(b"right", 2).to_bytes()).expect("a stored key should parse");
         for length in [0, 1, CHUNK_BYTES - 1, CHUNK_BYTES, CHUNK_BYTES + 1, 2 * CHUNK_BYTES] {
             let content = vec![7; length];
             let (file, other) = (key.seal(&content), key.seal(&content));
@@ -204,7 +204,7 @@ mod tests {
             assert!(open(&changed, "right").is_err() && open(&file[..at], "right").is_err(), "byte {at}");
         }
         let long = key.seal(&[7; CHUNK_BYTES + 1]);
-        assert_eq!(open(&long[..long.len() - 1 - TAG_BYTES], "right"), Err(AgeError::Damaged), "it ends after a whole chunk");
+        assert_eq!(open(&long[..long.len() - 1 - TAG_BYTES], "right"), Err(AgeError::Damaged), "truncation between chunks must be noticed");
         let greedy = String::from_utf8_lossy(&key.header).replace(" 2\n", " 40\n");
         assert_eq!(open(greedy.as_bytes(), "right"), Err(AgeError::Format));
     }

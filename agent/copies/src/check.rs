@@ -1,4 +1,4 @@
-//! Proves that a copy can be restored: reads all of its data.
+//! Verifies that a copy can be restored, by reading all of its data.
 
 use crate::{
     Checked, Error, Place, Secret,
@@ -7,7 +7,7 @@ use crate::{
     walk::DEPTH_MAX,
 };
 
-/// Reads all data of a snapshot and compares it with its digests.
+/// Reads all data of a snapshot and verifies each chunk and tree against its digest.
 ///
 /// # Errors
 /// An operation on `place` failed, or data is missing or damaged.

@@ -66,7 +66,8 @@ impl Chunker {
         })
     }
 
-    /// Estimates the average chunk length that the last copy used for this file. Returns `None` if the file is too short for an estimate.
+    /// Estimates which average chunk length was used for this file in the last copy. Returns `None` if the file is too short for an
+    /// estimate.
     fn old_average(&self, old: &Node) -> Option<usize> {
         let chunks = old.content.as_ref()?;
         let holes = chunks.iter().filter(|chunk| **chunk == self.zeros).count();
@@ -88,7 +89,8 @@ impl Chunker {
         let end = file.metadata().map_err(failed)?.len();
         let mut content = Content { chunks: Vec::new(), length: 0 };
         if end / average as u64 > FILE_CHUNKS_MAX as u64 {
-            let why = format!("it has {} GiB; copies can have files of up to {} GiB", end >> 30, (FILE_CHUNKS_MAX * LARGE) >> 30);
+            let why =
+                format!("its size is {} GiB, but only files of up to {} GiB can be copied", end >> 30, (FILE_CHUNKS_MAX * LARGE) >> 30);
             return Err(failed(io::Error::new(io::ErrorKind::FileTooLarge, why)));
         }
         let mut has_zeros = false;
@@ -262,7 +264,7 @@ mod tests {
         assert_eq!(average(1, Some((1, 1000)), false, 0), LARGE);
         let failed = |source| Error::Pause { action: "test", source };
         file.set_len(600 << 30).expect("a sparse file");
-        assert!(Chunker::new(0).read(&file, LARGE, &mut |_| panic!("it is too long"), &failed).is_err());
+        assert!(Chunker::new(0).read(&file, LARGE, &mut |_| panic!("an oversized file must not be read"), &failed).is_err());
     }
 
     fn node(size: u64, chunks: u64) -> Node {

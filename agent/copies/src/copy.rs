@@ -26,7 +26,7 @@ const PASSES_MAX: u32 = 3;
 /// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
 /// by that name.
 ///
-/// Copies most of the data while the services run. Then it calls `pause(true)`, reads again what has changed meanwhile, and calls
+/// Copies most of the data while the services run. Then calls `pause(true)`, rereads whatever has changed in the meantime, and calls
 /// `pause(false)`, even after an error. Between these two calls it never waits for `place`. If this process is killed while the services
 /// are paused, the parent process must resume the services.
 ///
@@ -118,7 +118,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Pauses the services and reads what has changed since the last pass. Uses no network.
+    /// Pauses the services and reads what has changed since the last pass. Does not use the network.
     fn read_paused(&mut self, pause: &mut dyn FnMut(bool) -> io::Result<()>) -> Result<((Id, Counts), Duration), Error> {
         let limit = self.options.pause_max;
         let started = Instant::now();

@@ -1,7 +1,7 @@
 //! Stores the file lists of a pass over the folders, so that the next pass reads only the files that have changed.
 //!
 //! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
-//! that the next pass needs no network while services are paused.
+//! that the next pass does not need the network while services are paused.
 
 use crate::{
     Error,
@@ -27,7 +27,7 @@ pub enum Before {
     Draft(u64),
 }
 
-/// The lists of files of one pass. Each folder's list is followed by offsets that point to its subfolders' lists.
+/// The file lists that one pass has written. Each folder's list is followed by offsets that point to its subfolders' lists.
 pub struct Draft {
     file: BufWriter<File>,
     length: u64,
@@ -56,7 +56,7 @@ impl Draft {
     }
 }
 
-/// Reads a folder's earlier list of files, and the offsets of its folders.
+/// Reads a folder's earlier file list, and the offsets of its subfolders' lists.
 pub fn read(before: Before, draft: Option<&File>, repository: &mut Repository<'_>) -> Result<(Vec<u8>, Vec<u64>), Error> {
     match (before, draft) {
         (Before::Tree(id), _) => Ok((repository.tree_json(&id)?, Vec::new())),
@@ -121,7 +121,7 @@ impl<'a> Old<'a> {
     fn advance(&mut self) -> Result<(), Error> {
         let Some(json) = self.nodes.next() else { return Ok(()) };
         let node: Node = serde_json::from_str(json.get()).map_err(bad_tree)?;
-        let name = unquote(&node.name).ok_or_else(|| damaged("a tree", "it has an impossible name of a file"))?;
+        let name = unquote(&node.name).ok_or_else(|| damaged("a tree", "it contains an invalid file name"))?;
         let before = match node.subtree {
             Some(tree) if node.kind == NodeKind::Dir => self.folders.next().map_or(Before::Tree(tree), |offset| Before::Draft(*offset)),
             _ => Before::Nothing,

@@ -1,4 +1,4 @@
-//! The errors of this crate, sorted by what the caller can do about them.
+//! The errors of this crate, grouped by what the caller can do about them.
 
 use std::{io, path::PathBuf, time::Duration};
 
@@ -55,7 +55,7 @@ pub enum Error {
         source: io::Error,
     },
     /// So much data had changed that it could not be read within the maximum pause. The services have been resumed.
-    #[error("reading what has changed took longer than a pause may take ({} s)", limit.as_secs())]
+    #[error("reading the changed files took longer than the maximum pause ({} s)", limit.as_secs())]
     PauseTooShort {
         /// The maximum length of a pause.
         limit: Duration,

@@ -227,7 +227,7 @@ pub fn go_mode(kind: NodeKind, unix: u32) -> u32 {
     MODE_BITS.iter().filter(|(from, _)| unix & from != 0).fold(unix & 0o777 | of_kind, |mode, (_, to)| mode | to)
 }
 
-/// The permissions in a Go mode, with the bits for set-user-id, set-group-id and sticky.
+/// Extracts the Unix permissions from a Go mode, including the set-user-id, set-group-id and sticky bits.
 pub fn unix_mode(go: u32) -> u32 {
     MODE_BITS.iter().filter(|(_, from)| go & from != 0).fold(go & 0o777, |mode, (to, _)| mode | to)
 }
@@ -249,7 +249,8 @@ pub fn quote(name: &[u8]) -> String {
     quoted
 }
 
-/// The bytes of a quoted name. `None` if the result is not a valid file name: empty, `.`, `..`, or with a slash or a zero byte.
+/// The inverse of [`quote`]. Returns `None` if the result is not a valid file name: it is empty, `.` or `..`, or contains a slash or a zero
+/// byte.
 pub fn unquote(quoted: &str) -> Option<Vec<u8>> {
     let mut name = Vec::with_capacity(quoted.len());
     let mut rest = quoted;
@@ -307,7 +308,7 @@ mod tests {
     #[test]
     fn times_and_modes_survive() {
         for time in [Time::new(0, 0), Time::new(-5, 7), Time::new(1_700_000_000, 123_456_789)] {
-            assert_eq!(Time::try_from(String::from(time)).expect("it was written so"), time);
+            assert_eq!(Time::try_from(String::from(time)).expect("a formatted time should parse"), time);
             assert_eq!(Time::new(time.seconds(), time.nanoseconds()), time);
         }
         let zone = Time::try_from("2022-08-25T22:12:01.5+02:00".to_owned()).expect("restic writes local time");

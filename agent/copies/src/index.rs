@@ -1,4 +1,4 @@
-//! The index lists the chunks in the repository and their locations. It is the crate's largest use of memory, at 32 bytes for each chunk.
+//! The index lists the chunks in the repository and their locations. At 32 bytes per chunk, it is the crate's largest consumer of memory.
 
 use crate::{
     Error,
@@ -11,8 +11,7 @@ pub const BLOBS_MAX: usize = 1_000_000;
 /// New entries stay in `fresh` until there are this many. Then they move to `sorted`.
 const FRESH_MAX: usize = 4096;
 
-/// The first half of an id. Half is enough, because it is as unlikely that two chunks share these 128 bits as that an attacker guesses a
-/// 128-bit key.
+/// The first half of an id. These 128 bits are enough: the chance that two given chunks share them is only 1 in 2^128.
 type Half = [u8; 16];
 
 /// The location of a blob (a chunk or a tree) in its pack. A pack is a file of the repository that contains many blobs.

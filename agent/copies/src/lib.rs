@@ -55,7 +55,7 @@ pub struct Secret(pub [u8; 32]);
 /// How to make a copy.
 #[derive(Clone, Debug)]
 pub struct Options {
-    /// A folder on a local disk for data that waits for its upload. The files in it have no names, so nothing remains after a crash.
+    /// A folder on a local disk for data that is waiting to be uploaded. The files in it have no names, so nothing remains after a crash.
     pub spool: PathBuf,
     /// The maximum number of bytes that may wait in `spool`.
     pub spool_bytes_max: u64,
@@ -76,13 +76,13 @@ pub struct Options {
 pub struct Copied {
     /// The id of the snapshot, 64 hexadecimal digits.
     pub snapshot: String,
-    /// Number of files, without folders.
+    /// Number of files, not counting folders.
     pub files: u64,
-    /// Their length. A file with several names counts once for each name.
+    /// Their total size. A file with several hard links counts once for each link.
     pub bytes: u64,
     /// Bytes that this copy added to the repository.
     pub new_bytes: u64,
-    /// Sockets and devices, which are not copied.
+    /// Number of sockets and devices, which are not copied.
     pub skipped: u64,
     /// How long the services were paused.
     pub paused: Duration,
@@ -91,18 +91,18 @@ pub struct Copied {
 /// What a restore wrote.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Restored {
-    /// Number of files, without folders.
+    /// Number of files, not counting folders.
     pub files: u64,
-    /// Their length. A file with several names counts once for each name.
+    /// Their total size. A file with several hard links counts once for each link.
     pub bytes: u64,
-    /// Files and folders whose owner or extended attributes could not be set, because this process lacks the right.
+    /// Number of files and folders whose owner or extended attributes could not be set, because this process lacks permission.
     pub without_owner: u64,
 }
 
 /// What [`check`] read and verified.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Checked {
-    /// Number of files, without folders.
+    /// Number of files, not counting folders.
     pub files: u64,
     /// Bytes read from the repository.
     pub bytes: u64,
@@ -123,7 +123,7 @@ pub struct Snapshot {
     pub folders: Vec<String>,
 }
 
-/// Makes the repository. Does nothing if it exists.
+/// Creates the repository. Does nothing if it already exists.
 ///
 /// # Errors
 /// An operation on `place` failed, or `place` already holds a repository with a different secret.

@@ -21,8 +21,8 @@ use zstd::bulk::Compressor;
 
 /// A pack is finished when it reaches this size.
 const PACK_BYTES: u64 = 16 << 20;
-/// An index file is written once this many uploaded blobs (or `INDEX_PACKS` packs) are not in any index file. The check runs after each
-/// upload, so the file may list a few more. After a crash, the next copy reuses all data that is listed in an index file.
+/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. The check runs after
+/// each upload, so the file may list a few more. After a crash, the next copy reuses all data that is listed in an index file.
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 
@@ -57,7 +57,7 @@ impl Packs {
         Ok(Packs { spool, spool_bytes_max, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
     }
 
-    /// Adds a chunk or a tree, unless the repository has it. Uses no network.
+    /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
     pub fn add(&mut self, index: &mut Index, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
         let id = Id(sha256(bytes));
         if index.has(&id) {
@@ -67,10 +67,7 @@ impl Packs {
         self.key.seal_in_place(&mut self.buffer);
         let length = self.buffer.len() as u64;
         if bytes.len() > BLOB_BYTES_MAX || length > SEALED_BYTES_MAX {
-            return Err(Error::TooMuch {
-                what: "the list of files of a folder".to_owned(),
-                limit: format!("{} MiB", BLOB_BYTES_MAX >> 20),
-            });
+            return Err(Error::TooMuch { what: "a folder's file list".to_owned(), limit: format!("{} MiB", BLOB_BYTES_MAX >> 20) });
         }
 
         let is_tree = kind == BlobKind::Tree;
@@ -94,7 +91,7 @@ impl Packs {
         Ok(id)
     }
 
-    /// Ends a pack with the list of its blobs.
+    /// Finishes a pack by appending the list of its blobs.
     fn finish(&mut self, is_tree: bool) -> Result<(), Error> {
         let Some(mut pack) = self.open[usize::from(is_tree)].take() else { return Ok(()) };
         let mut header = Vec::with_capacity(pack.blobs.len() * 41);
@@ -115,12 +112,12 @@ impl Packs {
         self.waiting.push((pack.file, pack.length, IndexPack { id, blobs: pack.blobs }));
         if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool_bytes_max {
             let limit = format!("{} MiB", self.spool_bytes_max >> 20);
-            return Err(Error::TooMuch { what: "the data that waits for its upload".to_owned(), limit });
+            return Err(Error::TooMuch { what: "the data waiting to be uploaded".to_owned(), limit });
         }
         Ok(())
     }
 
-    /// Writes the finished packs into the repository, and sometimes an index file.
+    /// Uploads the finished packs to the repository. Also writes an index file if one is due.
     pub fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
             let name = format!("data/{}/{}", &pack.id.to_string()[..2], pack.id);
@@ -169,7 +166,7 @@ impl Packs {
         self.buffer.clear();
         self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);
         let length = self.compressor.compress_to_buffer(bytes, &mut self.buffer[NONCE_BYTES..])?;
-        // Photos and archives hardly become smaller, and are faster to read as they are.
+        // Photos and archives barely compress, and are faster to read if stored uncompressed.
         if length < bytes.len() - bytes.len() / 32 {
             self.buffer.truncate(NONCE_BYTES + length);
             return Ok(bytes.len() as u32);

@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] says which names the files have.
+/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
 pub trait Place {
     /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name exists already, it has the same content.
     ///

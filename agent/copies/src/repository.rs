@@ -58,7 +58,7 @@ impl<'a> Repository<'a> {
     pub fn snapshots(&mut self) -> Result<Vec<(Id, SnapshotFile)>, Error> {
         let mut snapshots = Vec::new();
         for name in self.list("snapshots")? {
-            let id = name.trim_start_matches("snapshots/").to_owned().try_into().map_err(|_| damaged(&name, "its name is no digest"))?;
+            let id = name.trim_start_matches("snapshots/").to_owned().try_into().map_err(|_| damaged(&name, "its name is not a digest"))?;
             snapshots.push((id, self.file(&name)?));
         }
         snapshots.sort_by_key(|(_, snapshot): &(Id, SnapshotFile)| snapshot.time);
@@ -110,7 +110,7 @@ impl<'a> Repository<'a> {
 
     /// Where a chunk or a tree is in the index.
     pub fn position(&self, id: &Id) -> Result<usize, Error> {
-        self.index.position(id).ok_or_else(|| damaged(&format!("blob {id}"), "no index names it"))
+        self.index.position(id).ok_or_else(|| damaged(&format!("blob {id}"), "it is not listed in any index"))
     }
 
     /// Reads a chunk or a tree, and checks it against its digest.
@@ -142,7 +142,7 @@ impl<'a> Repository<'a> {
                 BlobKind::Tree => (NEAR, NEAR),
                 BlobKind::Data => (0, if is_next { 4 * NEAR } else { 0 }),
             };
-            // Frees the old bytes before the new ones come.
+            // Frees the old bytes before fetching the new ones.
             *window = None;
             let from = start.saturating_sub(before);
             let bytes = self.place.get(name, from, end + after - from).map_err(place_error("read", name))?;

@@ -84,7 +84,7 @@ impl Restore<'_> {
             return Err(damaged(&format!("tree {tree}"), "its folders are too deep"));
         }
         for node in self.repository.tree(tree)?.nodes {
-            let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it has an impossible name of a file"))?;
+            let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
             self.path.push(OsStr::from_bytes(&name));
             self.node(folder, &name, &node, depth)?;
             self.path.pop();
@@ -164,8 +164,8 @@ impl Restore<'_> {
         file.set_len(length).map_err(|error| self.io_failed(error))
     }
 
-    /// Sets the attributes of a file or folder that is complete. A change of the owner clears capabilities and some bits of the mode, so
-    /// the owner is set first. The times are set last.
+    /// Sets the attributes of a file or folder once its content is complete. Changing the owner clears capabilities and some bits of the
+    /// mode, so the owner is set first. The times are set last.
     fn finish(&mut self, file: BorrowedFd<'_>, node: &Node) -> Result<(), Error> {
         let is_owned = self.allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
         let mut is_complete = is_owned;

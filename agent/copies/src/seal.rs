@@ -1,4 +1,4 @@
-//! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as restic's design document says.
+//! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as specified in restic's design document.
 //!
 //! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends on older versions of the cipher crates,
 //! so the program would contain two versions of them.
@@ -34,7 +34,7 @@ pub struct Key {
 }
 
 impl Secret {
-    /// The password with which a user opens the repository with `restic`.
+    /// The password that `restic` needs to open the repository.
     pub fn password(&self) -> String {
         hex::encode(&self.derive("password")[..16])
     }
@@ -50,7 +50,7 @@ impl Secret {
         u64::from_le_bytes(*self.derive("chunks").first_chunk().expect("32 bytes are more than 8"))
     }
 
-    /// A key file of restic, which holds the repository's key, encrypted with the password.
+    /// Builds a key file in restic's format. It holds the repository's key, encrypted with the password.
     pub(crate) fn key_file(&self, created: String) -> Vec<u8> {
         let mut salt = [0; 64];
         random(&mut salt);
@@ -58,7 +58,8 @@ impl Secret {
         let mut derived = [0; 64];
         scrypt::scrypt(self.password().as_bytes(), &salt, &params, &mut derived).expect("scrypt makes keys of 64 bytes");
         let (encrypt, mac) = derived.split_at(32);
-        let wrapping = Key::new(encrypt.try_into().expect("it was cut there"), mac.try_into().expect("it is the other half"));
+        let wrapping =
+            Key::new(encrypt.try_into().expect("the first half has 32 bytes"), mac.try_into().expect("the second half has 32 bytes"));
 
         let key = self.key();
         let parts = KeyParts {

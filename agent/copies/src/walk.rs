@@ -43,8 +43,8 @@ pub struct Walk<'r, 'p> {
     /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
     /// Timestamps can miss writes to a memory-mapped page: only the first write updates them, until the page is flushed to disk.
     pub since: Time,
-    /// Whether this is the first pass. Later passes must cut files in the same way, so that they can reuse the chunks that the first pass
-    /// stored.
+    /// Whether this is the first pass. Later passes must split files into chunks in the same way as the first, so that they can reuse the
+    /// chunks that the first pass stored.
     pub is_first: bool,
     /// The deadline of the pause, and its time limit (for the error message). `None` if the services are not paused.
     pub pause: Option<(Instant, Duration)>,
@@ -192,7 +192,7 @@ impl Walk<'_, '_> {
         Ok(Some(node))
     }
 
-    /// Stores the list of a folder's files.
+    /// Stores a folder's file list.
     fn end(&mut self, mut list: List) -> Result<(Id, u64), Error> {
         list.json.extend(b"]}\n");
         let id = store(self.repository, self.packs, self.pause, BlobKind::Tree, &list.json)?;
@@ -238,7 +238,7 @@ impl List {
         }
         serde_json::to_writer(&mut self.json, node).expect("a node has only text as keys");
         if self.json.len() > BLOB_BYTES_MAX {
-            let what = format!("the list of files of a folder, at {},", path.display());
+            let what = format!("the file list of the folder that contains {}", path.display());
             return Err(Error::TooMuch { what, limit: format!("{} MiB", BLOB_BYTES_MAX >> 20) });
         }
         Ok(())
@@ -269,7 +269,7 @@ fn names(folder: BorrowedFd<'_>) -> Result<Vec<CString>, Errno> {
     Ok(names)
 }
 
-/// Opens a file or folder in a folder. `None` if it was deleted, or replaced by something else.
+/// Opens the entry `name` in `folder`. Returns `None` if it was deleted, or replaced by something else.
 fn open(folder: BorrowedFd<'_>, name: &CString, flags: OFlags) -> Result<Option<OwnedFd>, Errno> {
     match openat(folder, name, flags | OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NOCTTY | OFlags::CLOEXEC, Mode::empty()) {
         Ok(file) => Ok(Some(file)),

@@ -11,7 +11,7 @@ use rng::Rng;
 
 const WINDOW_MS: u64 = 10_000;
 const PAUSE_MS: u64 = 500;
-/// How long a request takes until its answer arrives or it times out: minimum and maximum.
+/// The minimum and maximum time until a request is answered or times out.
 const ASK_MS: (u64, u64) = (1, 400);
 /// The number of lost requests per thousand. At most `LOST_IN_A_ROW` consecutive requests from one node to another are lost.
 const LOST: u64 = 300;
@@ -25,7 +25,7 @@ const HISTORIES: u64 = 20_000;
 enum Phase {
     Off,
     Looks(Forming),
-    /// The node has created a cluster. It answers requests from the time `answers`, and admits other nodes from the time `admits`.
+    /// The node has created a cluster. It starts answering requests at time `answers`, and starts admitting other nodes at time `admits`.
     Formed {
         answers: u64,
         admits: u64,

@@ -94,7 +94,7 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
     let mut supervisor = TaskSupervisor::new();
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
-    assert!(calls(&mut supervisor, 0).is_empty(), "the task may run already");
+    assert!(calls(&mut supervisor, 0).is_empty(), "the task may already be running");
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
     assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running, and may be paused");
@@ -257,13 +257,13 @@ fn lost_output_is_reported_until_the_task_fails() {
     calls(&mut supervisor, 1_100);
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 3, bytes: 1_500 }, 1_200);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
-    assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing in its log, because writing to the disk failed");
+    assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing from its log, because writing to the disk failed");
     // The task counts as failed despite exit code 0, because some programs exit with 0 when they get the stop signal.
     supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: "killed: too much memory".into() }, 1_300);
     assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(Exit::Code(0))));
     assert_eq!(supervisor.deadline(), Some(1_800), "a failed task is restarted");
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 4, bytes: 2_000 }, 1_400);
-    assert!(supervisor.seen()[0].error.starts_with("killed"), "the reason of the end replaces the earlier error");
+    assert!(supervisor.seen()[0].error.starts_with("killed"), "the failure reason replaces the earlier error");
 }
 
 #[test]
@@ -284,7 +284,7 @@ fn a_container_starts_when_its_image_is_there() {
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(1)), 900_800);
     assert_eq!(calls(&mut supervisor, 910_000), ["fetch redis for 1"], "the image is fetched again, because it may have been removed");
 
-    // The task is no longer wanted. The answer to the fetch changes nothing.
+    // Mark the task as no longer wanted. The answer to the fetch must then change nothing.
     contained.wanted = false;
     supervisor.set_orders([contained]);
     assert!(calls(&mut supervisor, 910_100).is_empty());
@@ -342,7 +342,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     assert_eq!((seen(&supervisor).2, calls(&mut supervisor, 1_000)), (None, vec!["fetch valkey for version 3".to_owned()]));
 }
 
-/// The event that reports a running process that has a health check.
+/// The `Up` event of a process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
     TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
 }

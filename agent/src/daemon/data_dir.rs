@@ -47,7 +47,7 @@ pub struct Identity {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub name: String,
-    /// The node originates its own cluster, and the cluster's first state is not in the store yet.
+    /// True while the node is originating its own cluster and the cluster's first state is not in the store yet.
     pub originating: bool,
 }
 
@@ -112,7 +112,7 @@ impl DataDir {
         Ok(data_dir)
     }
 
-    /// Writes this process's pid into the lock file. A second daemon that finds the folder locked shows this pid in its error message.
+    /// Writes this process's pid into the lock file. If a second daemon finds the folder locked, it shows this pid in its error message.
     /// After a fork, the child process must call this function again.
     pub fn write_pid(&mut self) -> Result<(), DataDirError> {
         lock_file::write_pid(&mut self.lock).map_err(failed("write", &self.file("lock")))
@@ -260,8 +260,8 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let first = DataDir::open(folder.path()).expect("no other daemon uses the folder");
         let error = DataDir::open(folder.path()).expect_err("a second daemon is refused").to_string();
-        assert!(error.contains(&std::process::id().to_string()), "{error} names the process");
-        assert!(error.contains(&*first.path().to_string_lossy()), "{error} names the folder");
+        assert!(error.contains(&std::process::id().to_string()), "the error must name the process: {error}");
+        assert!(error.contains(&*first.path().to_string_lossy()), "the error must name the folder: {error}");
         drop(first);
         DataDir::open(folder.path()).expect("the folder is free again");
     }

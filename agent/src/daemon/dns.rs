@@ -1,4 +1,4 @@
-//! Lets drivers call the DNS functions of cluster.js. The driver waits for the result on a helper thread.
+//! Lets drivers call the DNS functions defined in cluster.js. The driver waits for the result on a helper thread.
 
 use crate::{
     drivers::{inbox::ReplicaHandle, wire::refusal},
@@ -24,6 +24,6 @@ pub fn evaluate(replica: &ReplicaHandle, expression: String) -> Result<(), Strin
         Some(Answer::Evaluated { error, .. }) if error.is_empty() => Ok(()),
         Some(Answer::Evaluated { error, .. }) => Err(error.lines().next().unwrap_or_default().to_owned()),
         Some(other) => Err(refusal::into_status(other).message().to_owned()),
-        None => Err(format!("cluster.js has not ended the call within {} s", ANSWER_MAX.as_secs())),
+        None => Err(format!("the call to cluster.js did not finish within {} s", ANSWER_MAX.as_secs())),
     }
 }

@@ -1,8 +1,8 @@
 //! How nodes that have only a config file form one cluster.
 //!
-//! A node that may originate and has seeds first looks for an existing cluster, for the time `originate_after`. `logic/forming.rs` decides
-//! when the search ends. During the search, the node answers each join request with "not formed yet" and its own id. A node does not
-//! originate a cluster while it gets this answer from a node with a lower id. So only the node with the lowest id originates.
+//! If a node may originate a cluster and has seeds, it first spends `originate_after` looking for an existing cluster. `logic/forming.rs`
+//! decides when the search ends. During the search, the node answers each join request with "not formed yet" and its own id. A node does
+//! not originate a cluster while it gets this answer from a node with a lower id. So only the node with the lowest id originates.
 //!
 //! This works only if the nodes trust each other from the start, because they were started from the same prebuilt machine image
 //! (`image.rs`). Without an image, a node does not answer other nodes, and it originates a cluster unless it finds one.
@@ -94,13 +94,13 @@ fn applicant_certificate(applicant: &Applicant<'_>, image: &Image) -> Option<Sho
 async fn answer_joiners(node: NodeId, (certificate, key, ca): Shown, config: &Config, spawner: Spawner) {
     let trust = Trust::new();
     if let Err(error) = trust.install(&certificate, &key, &ca) {
-        return log::warn!("cannot answer others before there is a cluster: {error}");
+        return log::warn!("cannot answer join requests while looking for a cluster: {error}");
     }
     let limits = ServerLimits::default();
     match Listener::tcp(config.listen, trust.server_tls()) {
         Ok(port) => {
             if let Err(error) = proto::serve(spawner, port, unformed::routes(node, &limits), limits).await {
-                log::warn!("cannot answer others before there is a cluster: {error}");
+                log::warn!("cannot answer join requests while looking for a cluster: {error}");
             }
         }
         Err(error) => log::warn!("cannot listen on {} before there is a cluster: {error}", config.listen),

@@ -20,7 +20,7 @@ pub enum ImageError {
     Authority(#[from] PkiError),
     #[error("the image's token is {0}")]
     Token(#[from] BadToken),
-    #[error("the image's token belongs to another CA than the image's ca.crt")]
+    #[error("the image's token does not belong to the CA in the image's ca.crt")]
     OtherCa,
 }
 

@@ -59,14 +59,14 @@ pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Iden
     loop {
         match applicant.round(seeds).await? {
             Round::In(identity) => return Ok(*identity),
-            // If all seeds have a different CA than the token names, the token is wrong. If only some seeds do, keep trying, because
-            // another cluster may have taken over their addresses.
+            // If every seed has a different CA from the one in the token, the token is wrong. If only some seeds have a different CA, keep
+            // trying, because another cluster may have taken over their addresses.
             Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
                 return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
             }
             Round::Out { .. } => {}
         }
-        // Random pauses: many nodes may start at once and must not ask at the same moments.
+        // Randomize the pause, so that nodes that start together do not all ask at the same moment.
         async_io::Timer::after(pause.mul_f32(0.5 + pki::random_fraction())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
@@ -77,7 +77,7 @@ pub enum Round {
     In(Box<Identity>),
     Out {
         asked: usize,
-        /// The addresses of the seeds that have a different CA than the token names.
+        /// The addresses of the seeds whose CA differs from the one in the token.
         others: Vec<String>,
         seen: Seen,
     },
@@ -192,7 +192,7 @@ fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: 
         return Err(bad_reply("its CA is not the one in the token"));
     }
     if admitted.node != node.to_string() {
-        return Err(bad_reply("it admits another node"));
+        return Err(bad_reply("it is for a different node"));
     }
     // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
     // any file is written.

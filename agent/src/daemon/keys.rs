@@ -14,12 +14,12 @@ use crate::{
 use futures_lite::future::or;
 use std::{sync::Arc, time::Duration};
 
-/// How often to check whether the certificate must be renewed. A certificate is valid for 30 days. Each pause is a random part of this
+/// How often to check whether the certificate must be renewed. A certificate is valid for 30 days. Each pause is a random fraction of this
 /// interval, so that nodes that were created together do not all renew at the same time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
-/// The wait after the first failed renewal. It is short, because the process may have just started and not know the leader yet.
+/// The wait after the first failed renewal. It is short, because the process may have just started and may not know the leader yet.
 const RETRY_MIN: Duration = Duration::from_secs(1);
-/// When all nodes have to renew, each waits a random part of this time.
+/// When all nodes have to renew, each waits for a random fraction of this time.
 const SPREAD: Duration = Duration::from_secs(2);
 
 #[derive(Debug, thiserror::Error)]

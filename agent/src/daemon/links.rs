@@ -9,14 +9,14 @@ use crate::drivers::{links::process::Prepared, syscall};
 use lexopt::{Arg, Parser};
 use std::{ffi::OsString, io, path::PathBuf, process::ExitCode};
 
-/// `arguments`: the arguments after the word `links`. The process goes to the background when its socket exists.
+/// `arguments`: the arguments after the word `links`. The process goes to the background once it has created its socket.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let begun = parse(arguments).map_err(io::Error::other).and_then(|(folder, runner)| begin(folder, runner));
     match begun.and_then(|prepared| prepared.map_or(Ok(()), run)) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("error: cannot carry links\n  caused by: {error}");
+            eprintln!("error: cannot forward connections between services\n  caused by: {error}");
             ExitCode::from(2)
         }
     }

@@ -1,5 +1,5 @@
-//! Runs calls to the provider, which creates and ends machines. A call blocks while it waits for a process or for the cloud's answer, so
-//! each call runs on a helper thread.
+//! Runs calls to the provider, which launches and terminates machines. A call blocks while it waits for a process or for the cloud's
+//! answer, so each call runs on a helper thread.
 
 use super::config::ProviderConfig;
 use crate::{
@@ -20,7 +20,7 @@ use std::sync::Arc;
 /// The maximum number of calls that run at the same time. Further calls wait.
 const CALLS_MAX: usize = 3;
 
-/// The provider that this node's configuration names.
+/// The provider specified in this node's configuration.
 pub struct Provider {
     machines: Arc<dyn Machines>,
     spawner: Spawner,
@@ -60,7 +60,7 @@ impl Provider {
         self.spawner.0.spawn(carried_out).detach();
     }
 
-    /// The result of every provider call if this node's configuration names no provider.
+    /// The result that every provider call gets if this node has no provider configured.
     pub fn absent() -> Provided {
         Provided::Failed { why: "this node's configuration names no provider".into(), final_: false }
     }

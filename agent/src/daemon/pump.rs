@@ -52,7 +52,7 @@ pub struct Pump {
     pub ingress: Ingress,
     pub script: Script,
     pub api: Arc<Api>,
-    /// Gets each input before the replica does, and saves the data that must survive a restart in the data dir.
+    /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
     pub saved: SavedState,
     pub keys: Keys,
     /// The main loop itself sends the messages for the service manager's watchdog, so that the service manager notices if the loop hangs.
@@ -158,7 +158,7 @@ impl Pump {
                 self.api.activity.note(Work::Routine);
                 self.api.changes.notify();
             }
-            // Write the keyring synchronously, because the next effect may be the reply that confirms that the keyring is stored.
+            // Write the keyring synchronously, because the next effect may be a reply confirming that it has been stored.
             Effect::Keyring(keyring) => {
                 if let Err(error) = self.keys.set_keyring(keyring.as_ref()) {
                     return Some(Ended { failed: true, why: error.to_string() });

@@ -17,7 +17,7 @@ const CHUNK: usize = 16 * 1024;
 
 pub fn main(socket: Option<OsString>) -> ExitCode {
     let Some(path) = socket else {
-        eprintln!("error: `discod __door` is not for people: `disco` runs it over SSH to reach this node");
+        eprintln!("error: `discod __door` is an internal command: `disco` runs it over SSH to reach this node");
         return ExitCode::from(2);
     };
     match UnixStream::connect(&path).and_then(relay) {

@@ -1,4 +1,4 @@
-//! Builds the configuration that the replica gets at the start.
+//! Builds the configuration that the replica gets at startup.
 
 use super::{
     config::{Config, ProviderConfig},

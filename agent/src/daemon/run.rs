@@ -1,7 +1,7 @@
 //! The life cycle of `discod`, from parsing its command line to returning its exit code.
 //!
 //! The order of the steps matters. Lock the data dir before reading anything in it. Block signals and detach the process
-//! before the first thread starts. Have an identity before listening. Listen on all sockets before the replica sends
+//! before the first thread starts. Load or create the node's identity before listening. Listen on all sockets before the replica sends
 //! anything.
 
 use super::{
@@ -145,7 +145,7 @@ impl RunError {
             RunError::Files(FilesError::Missing(_) | FilesError::Damaged { .. })
             | RunError::DataDir(DataDirError::Damaged { .. })
             | RunError::Certificate(..)
-            | RunError::Mixed { .. } => Some(format!("put a copy of this one file back. Or {JOIN_AGAIN}")),
+            | RunError::Mixed { .. } => Some(format!("restore only this file from a copy. Or {JOIN_AGAIN}")),
             _ => None,
         }
     }
@@ -228,7 +228,7 @@ async fn node(config: Config, data_dir: DataDir, signals_fd: File, spawner: Spaw
     }
 }
 
-/// Reads the identity from disk. Without one, joins or originates a cluster.
+/// Reads the identity from disk. If there is none, joins or originates a cluster.
 async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String, spawner: Spawner) -> Result<Identity, RunError> {
     if let Some(identity) = data_dir.identity()? {
         return Ok(identity);
@@ -253,8 +253,8 @@ async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String
     }
 }
 
-/// Downloads the seed lists and passes their addresses to the replica. This runs in the background, because an unreachable list takes long
-/// to fail, and a node that already belongs to a cluster can start without seeds.
+/// Downloads the seed lists and passes their addresses to the replica. This runs in the background, because an unreachable list takes a
+/// long time to fail, and a node that already belongs to a cluster can start without seeds.
 async fn read_lists(lists: Vec<String>, handle: ReplicaHandle) {
     if !lists.is_empty() {
         let found = seeds::addresses(&lists).await;

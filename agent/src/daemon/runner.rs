@@ -1,4 +1,4 @@
-//! `discod runner`: the process that runs a node's tasks. The service manager or the daemon starts it, so users need not run this command.
+//! `discod runner`: the process that runs a node's tasks. It is started by the service manager or the daemon, not by users.
 //!
 //! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER. `discod runner --renew SOCKET` makes the runner that listens at
 //! SOCKET switch to this executable, while its tasks keep running. Only a user with the same rights as the runner may request this switch.
@@ -117,7 +117,7 @@ fn begin(setting: Setting) -> io::Result<Option<Prepared>> {
     syscall::close_descriptors_from(3)?;
     let record = setting.folder.join(RUNNER_PID);
     let is_service = matches!(setting.starter, Starter::ServiceManager { .. });
-    // Create the socket before the fork. So when the foreground process ends, the daemon can connect at once.
+    // Create the socket before the fork. That way, the daemon can connect as soon as the foreground process exits.
     let Some(prepared) = Prepared::new(setting)? else { return Ok(None) };
     if !is_service && detach(false)? != Detached::Background {
         return Ok(None);

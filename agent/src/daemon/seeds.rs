@@ -1,8 +1,8 @@
-//! Resolves seeds, the addresses that a node asks when it joins a cluster. A seed is an IP address, a host name, or the `file` or `https`
-//! URL of a list of further seeds.
+//! Resolves seeds, the addresses that a node contacts when it joins a cluster. A seed is an IP address, a host name, or the `file` or
+//! `https` URL of a list of further seeds.
 //!
-//! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it asks
-//! the seeds, so the list may change meanwhile. An unreadable list is not an error: the other seeds may be enough.
+//! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it contacts the seeds, so
+//! the list may change meanwhile. An unreadable list is not an error: the other seeds may be enough.
 
 use super::config::seed_address;
 use crate::{

@@ -34,7 +34,7 @@ impl ServiceManager {
         if self.pulse.as_mut().is_some_and(|pulse| pulse.try_send(now_ms))
             && let Err(error) = self.send(b"WATCHDOG=1")
         {
-            log::warn!("cannot tell the service manager that this node works: {error}");
+            log::warn!("cannot tell the service manager that this node is alive: {error}");
         }
     }
 

@@ -15,8 +15,8 @@ pub enum Signal {
 
 pub struct Signals(Async<File>);
 
-/// Blocks the signals, so that they wait in the returned descriptor. Call this before the first thread starts: new threads
-/// inherit the set of blocked signals.
+/// Blocks the signals, so that they are queued and can be read from the returned descriptor. Call this before the first thread starts: new
+/// threads inherit the set of blocked signals.
 pub fn block_signals() -> io::Result<File> {
     Ok(syscall::signals(&[SIGTERM, SIGINT, SIGHUP])?.into())
 }

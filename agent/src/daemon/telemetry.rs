@@ -145,7 +145,7 @@ impl Log for Logger {
 /// The number of bytes that a pipe accepts without blocking when poll(2) reports it as writable (pipe(7), PIPE_BUF).
 const PIPE_BYTES: usize = 4096;
 
-/// Writes as much to stderr as it accepts without blocking. Returns false if it accepts nothing.
+/// Writes as much as possible to stderr without blocking. Returns false if nothing could be written.
 fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     let mut stderr = io::stderr();
     // If stderr is a file, write the whole line with one call. With O_APPEND, the lines of two processes then do not mix.

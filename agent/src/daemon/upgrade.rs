@@ -1,4 +1,4 @@
-//! Upgrades: the running program replaces itself by another version.
+//! Upgrades: the running program replaces itself with another version.
 
 use super::config::ProviderConfig;
 use crate::{
@@ -14,8 +14,8 @@ pub struct Program {
 }
 
 /// The service manager always starts the installed program, but an upgrade may have chosen another program since. In that case, this
-/// function starts the chosen program in this process (execve(2)). The function returns only if the chosen program is already running or
-/// cannot be started.
+/// function replaces the process with the chosen program (execve(2)). It returns only if the chosen program is already running or cannot be
+/// started.
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.
@@ -31,8 +31,8 @@ pub fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// Called after the node has stopped its work. If an upgrade has chosen another program, this function starts that program in this process
-/// (execve(2)). If the node only has to restart, the function starts the current program again in the same way. Otherwise it returns.
+/// Called after the node has stopped its work. If an upgrade has chosen another program, this function replaces the process with that
+/// program (execve(2)). If the node only has to restart, it re-executes the current program. Otherwise it returns.
 ///
 /// # Errors
 /// A program that has worked before cannot be started, or this program cannot start again.
@@ -51,7 +51,7 @@ pub fn become_next(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// The arguments of this process, without those for `--detach`: the process already runs in the background.
+/// The arguments of this process, without `--detach` and `--await-record`, because the process already runs in the background.
 fn arguments() -> impl Iterator<Item = OsString> {
     std::env::args_os().skip(1).filter(|argument| argument != "--detach" && argument != "--await-record")
 }

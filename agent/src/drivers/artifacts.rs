@@ -1,9 +1,9 @@
 //! The `discod` binaries that a node offers to new machines for download. These are the running program, the programs stored for upgrades
 //! (in `programs/` in the data dir), and the programs for other architectures (in `artifacts/` in the data dir).
 //!
-//! A program's name is its SHA-256, so it does not matter which of these places the file comes from. The installer puts a program into the
-//! folder under its final name only when it is complete and the digest is correct. The running program is read from `/proc/self/exe`, which
-//! stays the same when the file on disk is replaced.
+//! A program's name is its SHA-256, so it does not matter which of these places the file comes from. The installer gives a program its
+//! final name only once the file is complete and its digest is correct. The running program is read from `/proc/self/exe`, which stays the
+//! same when the file on disk is replaced.
 
 use crate::drivers::{helpers, plain_file};
 use async_channel::Receiver;
@@ -30,7 +30,7 @@ impl Digest {
         plain.then(|| Digest(text.to_owned()))
     }
 
-    /// Computes a file's digest in small pieces.
+    /// Computes a file's digest, reading the file in small pieces.
     ///
     /// # Errors
     /// The file cannot be read.

@@ -1,7 +1,7 @@
 //! Reads the memory limits of this process, and the current usage, from its control groups (cgroup v2).
 //!
-//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. The `memory.max` of every group up to the root
-//! applies, and may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
+//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up to the root imposes its own
+//! `memory.max`, which may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
 
 use super::runner::cgroup;
 use std::{
@@ -21,8 +21,8 @@ impl Caps {
         (!groups.is_empty()).then_some(Caps(groups))
     }
 
-    /// Finds the group that is closest to its limit. Returns the group's usage in bytes, without memory that the kernel can reclaim, and
-    /// the group's limit. Returns `None` if no group has a limit.
+    /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in bytes. The usage excludes memory that the
+    /// kernel can reclaim. Returns `None` if no group has a limit.
     pub fn nearest(&self) -> Option<(u64, u64)> {
         let usage = |group: &PathBuf| {
             let max = number(group, "memory.max")?;

@@ -74,10 +74,10 @@ fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
     drop(pool);
     let started = thread::Builder::new().name("helper".into()).stack_size(STACK_BYTES).spawn(run_jobs);
     if let Err(error) = started {
-        log::warn!("cannot start a thread, its work waits: {error}");
+        log::warn!("cannot start a thread, so its work is delayed: {error}");
         let mut pool = self::pool();
         pool.threads -= 1;
-        // Threads that still run will take the job: they end only when the queue is empty.
+        // A thread that is still running will take the job: they end only when the queue is empty.
         return pool.threads > 0;
     }
     true

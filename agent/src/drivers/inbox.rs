@@ -3,10 +3,10 @@
 //! effects, which are I/O actions for the drivers to perform.
 //!
 //! There are three queues, because overload is handled differently for each kind of input:
-//! - `results`: reports of this node's drivers, mostly results of effects (persisted, launched, unreachable …). An effect has at most one
+//! - `results`: reports from this node's drivers, mostly results of effects (persisted, launched, unreachable …). An effect has at most one
 //!   result, so the queue needs no bound. The queue must never drop a report, because the replica might then wait for that report for ever.
 //! - `peers`: Raft messages. The queue is short. When it is full, the incoming stream waits, and so does its sender.
-//! - `requests`: requests of users and nodes. When the queue is full, the caller gets `Busy` at once.
+//! - `requests`: requests from users and nodes. When the queue is full, the caller gets `Busy` at once.
 
 use crate::model::{
     digest::Digest,
@@ -171,7 +171,7 @@ fn stopping() -> Answer {
     Answer::Unavailable { why: "this node is stopping".into() }
 }
 
-/// Cancels the request in the replica when the caller stops waiting before the answer.
+/// Cancels the request in the replica if the caller stops waiting before the answer arrives.
 struct Asking<'a> {
     handle: &'a ReplicaHandle,
     ticket: Ticket,
@@ -201,7 +201,7 @@ mod tests {
         let (handle, inbox) = open();
         block_on(async {
             let replica = async {
-                let Some(Input::Request { ticket, .. }) = inbox.next().await else { panic!("a request comes out") };
+                let Some(Input::Request { ticket, .. }) = inbox.next().await else { panic!("expected a request") };
                 handle.answer(ticket, Answer::Busy);
             };
             let (answer, ()) = zip(handle.ask(Principal::Admin, read()), replica).await;
@@ -234,7 +234,7 @@ mod tests {
             for number in 0..1000 {
                 handle.report(Input::Persisted { number });
             }
-            assert!(matches!(inbox.try_next(), Some(Input::Persisted { number: 0 })), "reports go first");
+            assert!(matches!(inbox.try_next(), Some(Input::Persisted { number: 0 })), "reports should come before requests");
             drop(inbox);
             assert!(matches!(handle.ask(Principal::Admin, read()).await, Answer::Unavailable { .. }));
         });

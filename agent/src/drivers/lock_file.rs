@@ -1,4 +1,4 @@
-//! Lock files. Only one process at a time can lock such a file, and other processes can read the id of that process in it.
+//! Lock files. Only one process at a time can lock such a file, and the file tells other processes the id of the holder.
 //!
 //! The kernel releases the lock when the process ends, even if it crashes. The process id in the file is used only in an error message.
 

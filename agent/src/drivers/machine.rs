@@ -36,7 +36,7 @@ fn memory_field(name: &str) -> u64 {
     kib.unwrap_or(0) * 1024
 }
 
-/// The processor time that was used on this machine since its start.
+/// The processor time that this machine has used since it booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy {
     /// All processors of the machine. This process may be allowed to use fewer: see [`cpus`].

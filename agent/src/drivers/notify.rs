@@ -13,7 +13,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 const TEXT_CHARS_MAX: usize = 1900;
 
 /// # Errors
-/// The receiver cannot be reached, or does not accept the notice. The text does not contain the secret parts of the URL.
+/// The receiver cannot be reached, or does not accept the notice. The error message omits the secret parts of the URL.
 pub async fn post(notice: Notice) -> Result<(), String> {
     helpers::unblock(move || send(&notice.url, &body(&notice))).await
 }

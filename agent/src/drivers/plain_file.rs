@@ -1,6 +1,6 @@
 //! Opens files in folders that tasks can write to.
 //!
-//! A task may have replaced a file by something else. Opening a FIFO waits for its other end, possibly for ever, so these
+//! A task may have replaced a file with something else. Opening a FIFO waits for its other end, possibly for ever, so these
 //! functions never wait, and refuse everything that is not a regular file.
 
 use super::syscall::O_NONBLOCK;

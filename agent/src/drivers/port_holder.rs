@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-/// Adds the program to the error of bind(2), if the port is in use.
+/// If bind(2) failed because the port is in use, returns an error that names the program using it.
 pub fn explain(error: io::Error, port: u16) -> io::Error {
     match error.kind() {
         ErrorKind::AddrInUse => {
@@ -32,7 +32,7 @@ fn holder(port: u16) -> Option<String> {
     Some(format!("{} (process {pid})", name.trim()))
 }
 
-/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the name that links in /proc/PID/fd use for the socket, for
+/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the socket's name as it appears in /proc/PID/fd, for
 /// example `socket:[1234]`.
 fn listening(line: &str, port: u16) -> Option<String> {
     const LISTEN: &str = "0A";

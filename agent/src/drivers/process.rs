@@ -128,7 +128,7 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(pids.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process by another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
+/// Replaces this process with another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
 /// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed. This process can
 /// then continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
@@ -181,7 +181,7 @@ pub fn end_session(leader: u32) {
             return;
         }
         for (pid, started) in left {
-            // A process that ends right now needs no signal.
+            // A process that has just exited needs no signal.
             if let Ok(Some(process)) = ProcessHandle::open(pid, started) {
                 let _ = process.signal(SIGKILL);
             }
@@ -189,7 +189,7 @@ pub fn end_session(leader: u32) {
     }
 }
 
-/// An id that is different after each start of the machine.
+/// An id that changes each time the machine boots.
 ///
 /// # Errors
 /// /proc cannot be read.

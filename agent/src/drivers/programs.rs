@@ -33,12 +33,12 @@ use std::{
 
 /// The file name of every program: scripts and administrators look for this name.
 const NAME: &str = "discod";
-/// The beginning of a program's name while it is being written.
+/// The prefix of a program's file name while the file is being written.
 const UNFINISHED: &str = ".new-";
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
 /// How many programs stay on disk. The oldest ones are deleted first, except those that the node may still have to start.
 const PROGRAMS_KEPT: usize = 8;
-/// This many bytes must still be free after a program was received, because the node needs disk space for its own data.
+/// This many bytes must still be free after a program has been received, because the node needs disk space for its own data.
 const DISK_RESERVE: u64 = 32 * 1024 * 1024;
 
 /// The programs in `programs/`. Clones share their state.
@@ -196,7 +196,7 @@ impl ProgramStore {
         self.change(Programs::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
     }
 
-    /// Replaces this process by another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
+    /// Replaces this process with another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
     /// failed.
     pub fn start(&self, start: &Start, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
         let path = self.path(&start.program);
@@ -216,7 +216,7 @@ impl ProgramStore {
         error
     }
 
-    /// Chooses a program to try at the next start of this node. First runs it once to check it, which takes a moment.
+    /// Chooses a program to try the next time this node starts. The program is first run once as a check, which takes a moment.
     ///
     /// # Errors
     /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this machine, or cannot read the
@@ -235,7 +235,7 @@ impl ProgramStore {
         }
         let about = check(&self.path(wanted.as_str()))?;
         if about.commands_known < commands_needed {
-            let why = format!("{} cannot read this cluster's log any more: the upgrade from it was finished", about.version);
+            let why = format!("{} cannot read this cluster's log any more: the upgrade from that version is finished", about.version);
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
         let is_installed = self.running().is_none();
@@ -365,7 +365,7 @@ impl ProgramStore {
         let mut record = self.lock();
         let mut changed = record.clone();
         let done = act(&mut changed);
-        // Write nothing if nothing has changed: a node must be able to start although its disk is full.
+        // Write nothing if nothing has changed: a node must be able to start even if its disk is full.
         if changed == *record {
             return Ok(done);
         }
@@ -382,7 +382,7 @@ impl ProgramStore {
     }
 }
 
-/// A file that is being written. Dropping this value deletes the file, unless it has got its final name.
+/// A file that is being written. Dropping this value deletes the file, unless it has been given its final name.
 struct Unfinished(PathBuf);
 
 impl Drop for Unfinished {
@@ -396,10 +396,10 @@ pub fn short(program: &str) -> &str {
     program.get(..12).unwrap_or(program)
 }
 
-/// Runs `discod --check` of a program. This also shows that the program runs on this machine.
+/// Runs a program with `--check`. This also shows that the program runs on this machine.
 fn check(path: &Path) -> io::Result<About> {
     let output = answer_of(path, &["--check"])?;
-    About::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not say what it is"))
+    About::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not report its version"))
 }
 
 #[cfg(test)]
@@ -464,7 +464,7 @@ mod tests {
         }
         let record = store.record();
         let tried = record.trial.expect("the program is on trial").program;
-        assert!(store.path(&tried).is_file() && store.has(&own), "the program on trial may start next, and this one may return");
+        assert!(store.path(&tried).is_file() && store.has(&own), "both the program on trial and the running one must be kept");
         assert_eq!(
             fs::read_dir(&store.0.folder).expect("the folder exists").flatten().filter(|e| e.path().is_dir()).count(),
             PROGRAMS_KEPT

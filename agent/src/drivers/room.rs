@@ -13,7 +13,7 @@ pub fn left(on: impl AsFd) -> io::Result<u64> {
     Ok(of(all, free))
 }
 
-/// The size of the disk with this file or folder, and how much of it is free, in bytes.
+/// The size of the disk that holds this file or folder, and how much of it is free, in bytes.
 ///
 /// # Errors
 /// As statvfs(3).
@@ -22,8 +22,8 @@ pub fn size(on: &Path) -> io::Result<(u64, u64)> {
     Ok((disk.f_blocks.saturating_mul(disk.f_frsize), disk.f_bavail.saturating_mul(disk.f_frsize)))
 }
 
-/// Returns the free bytes of the disk that holds `on`, but only if they are too few for a manager. This matters because a manager stops
-/// when it cannot write its log.
+/// Returns the free space in bytes on the disk that holds `on`, but only if it is too little for a manager. This matters because a manager
+/// stops when it cannot write its log.
 pub fn too_little(on: &Path) -> Option<u64> {
     let (all, free) = size(on).ok()?;
     Some(free).filter(|free| *free < (all / DISK_PART_LEFT).min(DISK_BYTES_LEFT_MIN))

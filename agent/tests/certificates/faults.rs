@@ -1,4 +1,4 @@
-//! Tests ordering from a certificate authority that is slow, refuses requests, forgets orders or applies rate limits. The authority is
+//! Tests ordering certificates from an authority that is slow, refuses requests, forgets orders or applies rate limits. The authority is
 //! pebble, a test server for the ACME protocol. A proxy in front of pebble injects these faults.
 
 use crate::{
@@ -77,7 +77,7 @@ fn pass_on(mut caller: BufReader<impl Read + Write>, tls: &Arc<ClientConfig>) ->
     caller.get_mut().write_all(&answer)
 }
 
-/// Repeats a call with a fault until the call has a result.
+/// Injects the fault, and repeats the call until it has a result.
 fn with(fault: Option<(&'static str, Fault)>, call: &CertificateCall) -> Certified {
     *FAULT.lock().expect("no holder panics") = fault;
     until("a result", BOUND, || Some(acme::carry_out(call, &no_script).1).filter(|result| !matches!(result, Certified::Pending { .. })))

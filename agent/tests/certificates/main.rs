@@ -73,7 +73,7 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
-        panic!("the key of an account is made without the authority")
+        panic!("creating an account key must not need the authority")
     };
     answer_challenges(thumbprint.clone());
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
@@ -135,7 +135,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
-        panic!("a key needs nobody else")
+        panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
@@ -162,7 +162,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         dns: dns.clone(),
     };
     let Certified::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
-        panic!("an order begins without an answer at the name")
+        panic!("the order must begin even though no server answers at the name")
     };
     let chain = until("the certificate arrives", BOUND, || {
         let step = |key| {

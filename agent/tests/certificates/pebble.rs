@@ -17,7 +17,7 @@ const MANAGEMENT: &str = "127.0.0.1:15000";
 const DNS: &str = "127.0.0.1:8053";
 /// Where tests set DNS records: `POST /set-txt` and `/clear-txt`.
 pub const RECORDS: &str = "127.0.0.1:8055";
-/// A certificate lifetime that is long enough that no renewal becomes due during a test.
+/// A certificate lifetime so long that no renewal becomes due during a test.
 pub const LONG_SECS: u64 = 90 * 24 * 3_600;
 
 /// Whether this process is inside the namespaces. If not, runs the test named `test` in a child process inside new namespaces, and panics
@@ -87,7 +87,7 @@ impl Pebble {
         format!("https://{DIRECTORY}/dir")
     }
 
-    /// Returns the root certificate of all certificates that pebble issues, as PEM. `None`: pebble does not answer yet.
+    /// Returns, as PEM, the root that pebble's issued certificates chain up to. `None`: pebble does not answer yet.
     pub fn issuer(&self) -> Option<String> {
         let root = Certificate::from_pem(self.root.as_bytes()).expect("the certificate is valid");
         let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[root])).build();

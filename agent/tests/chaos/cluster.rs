@@ -75,9 +75,8 @@ impl Cluster {
             cluster.add(&format!("token = \"{token}\"\nseeds = [\"{seed}\"]\n"));
         }
         let whole = |status: &v1::Status| status.nodes.iter().filter(|n| n.state == "ready").count() == NODES;
-        cluster.nodes[0].until("every manager that should vote does", |status| {
-            whole(status) && status.voters.len() == managers && status.learners.is_empty()
-        });
+        cluster.nodes[0]
+            .until("all managers vote", |status| whole(status) && status.voters.len() == managers && status.learners.is_empty());
         let files = [("cluster.js".to_owned(), cluster_js(managers))].into();
         cluster.nodes[0].write(v1::write_request::Op::ModulesPut(v1::ModulesPut { files })).expect("the leader answers");
         cluster.nodes[0]
@@ -103,7 +102,7 @@ impl Cluster {
             }
             if began.elapsed() > HEALTHY_WITHIN {
                 return Err(format!(
-                    "{everywhere} of {NODES} and {some} of {SOME} tasks run {HEALTHY_WITHIN:?} after the cluster was healthy"
+                    "{HEALTHY_WITHIN:?} after the cluster became healthy, {everywhere} of {NODES} and {some} of {SOME} tasks are running"
                 ));
             }
             std::thread::park_timeout(Duration::from_millis(20));
@@ -164,7 +163,7 @@ impl Cluster {
     /// Sends SIGTERM and waits until the process has ended.
     pub fn ask_to_end(&mut self, node: usize) {
         let status = self.nodes[node].stop();
-        assert!(status.success(), "{} was asked to stop and {status}:\n{}", Cluster::name(node), self.log(node));
+        assert!(status.success(), "{} did not stop cleanly ({status}):\n{}", Cluster::name(node), self.log(node));
     }
 
     pub fn is_running(&mut self, node: usize) -> bool {
@@ -210,7 +209,7 @@ impl Cluster {
         }
     }
 
-    /// Repairs all faults. The time until the cluster is healthy counts from the end of this call.
+    /// Repairs all faults. The time that the cluster takes to become healthy is measured from the end of this call.
     pub fn heal(&mut self) {
         self.ground.cut(&Cuts::new());
         for node in self.ground.relayed() {

@@ -17,7 +17,7 @@ const TASKS_STAY: Duration = Duration::from_secs(9);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Whom {
     Leader,
-    /// The n-th node that does not lead, from 0 to 3.
+    /// The n-th node other than the leader, with n from 0 to 3.
     Follower(usize),
 }
 

@@ -3,7 +3,7 @@
 //! The test starts itself again inside new network, mount and process namespaces. When the first process in these namespaces ends, the
 //! kernel ends all other processes there and removes the mounts, so nothing remains on the machine. Inside, a bridge connects the nodes. A
 //! cut link is a filter rule that drops packets without an answer, as if a cable were pulled. Without namespaces the nodes use loopback
-//! addresses. The test then prints that it leaves out the faults that need namespaces.
+//! addresses. The test then skips the faults that need namespaces, and says so.
 
 use crate::{NODES, common::relay::Relay};
 use std::{
@@ -51,7 +51,7 @@ pub fn enter() -> Option<ExitCode> {
 
 fn say_loopback(why: &str) -> Option<ExitCode> {
     if std::env::var_os("DISCO_CHAOS_NAMESPACES").is_some() {
-        eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine cannot have: {why}");
+        eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine does not support: {why}");
         return Some(ExitCode::FAILURE);
     }
     println!("this machine allows no namespaces, so there are no partitions and no full disks ({why})");

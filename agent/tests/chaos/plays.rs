@@ -12,10 +12,10 @@ use crate::{
 };
 use std::time::{Duration, Instant};
 
-/// The longest allowed time without an acknowledged write while a majority exists. This limit and `LOST_WITHIN` are ten times the duration
-/// on an idle machine.
+/// The longest allowed time without an acknowledged write while a majority exists. This limit and `LOST_WITHIN` are ten times what an idle
+/// machine needs.
 const PAUSE_MAX: Duration = Duration::from_secs(40);
-/// Time limit until the cluster reports a silent node as lost.
+/// Time limit for the cluster to report a silent node as lost.
 const LOST_WITHIN: Duration = Duration::from_secs(70);
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Maximum number of attempts for a play in which the leader must not change. On a very busy machine, the leader can change without any
@@ -151,7 +151,7 @@ fn a_slow_link(stage: &mut Stage) -> Result<(), String> {
         stage.writers.until_acknowledged(PAUSE_MAX);
     }
     if stage.cluster.leader() != stage.leader {
-        return Err("another node leads".to_owned());
+        return Err("the leader has changed".to_owned());
     }
     let state = until("an answer", HEALTHY_WITHIN, || stage.state_of(slow, stage.leader));
     if state == "ready" { Ok(()) } else { Err(format!("the slow node is {state}")) }

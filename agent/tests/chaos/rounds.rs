@@ -1,5 +1,5 @@
-//! Runs one round of the chaos test: injects faults while clients write, repairs them, and checks the cluster. This file also adds up the
-//! results of all rounds.
+//! Runs one round of the chaos test: injects faults while clients write, repairs the faults, and checks the cluster. This file also adds up
+//! the results of all rounds.
 
 use crate::{
     cluster::Cluster,
@@ -47,7 +47,7 @@ pub fn outlast(time: Duration) {
     }
 }
 
-/// Checks after the repair that the cluster is healthy in time, has lost no write, has the same state on all managers, and runs each
+/// After the repair, checks that the cluster becomes healthy in time, has lost no write, has the same state on all managers, and runs each
 /// task once.
 ///
 /// # Errors

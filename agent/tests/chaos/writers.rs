@@ -35,7 +35,7 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 /// Number of keys that a writer keeps in the store. If there are more, the writer deletes its oldest key after each write.
 const KEYS_KEPT: u64 = 500;
 
-/// All keys whose write was acknowledged and that were not deleted, and the times of the acknowledgements.
+/// The keys that were written with an acknowledgement and not deleted since, and the timing of the acknowledgements.
 pub struct Ledger {
     keys: BTreeMap<String, Vec<u8>>,
     acknowledged: u64,
@@ -153,7 +153,7 @@ impl Drop for Writers {
     fn drop(&mut self) {
         self.ended.store(true, Ordering::SeqCst);
         for thread in self.threads.drain(..) {
-            // The thread has already printed the message of a panic.
+            // If the thread panicked, it has already printed the message.
             let _ = thread.join();
         }
     }

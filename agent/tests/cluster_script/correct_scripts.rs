@@ -172,7 +172,7 @@ fn each_new_leader_starts_the_script_and_the_old_leader_stops_it() {
     until_key(&first, "leader", "n1");
     assert_eq!(eval(&others[0], "`${await cluster.leader()}`").value, "\"n1\"", "a follower forwards the request");
     assert_eq!(plan(&others[1], &source).error, "");
-    // While this node is stopped, the others elect a new leader. When the stopped node continues, it learns of the new leader and becomes a
+    // Stop the leader, so that the others elect a new one. When the stopped node continues, it learns of the new leader and becomes a
     // follower.
     signal(first.pid(), SIGSTOP);
     let name = until("another node leads", BOUND, || {

@@ -84,7 +84,7 @@ fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
             if status.script_error.contains(words) {
                 break;
             }
-            assert!(Instant::now() < deadline, "not in time: {words}; last: {}", status.script_error);
+            assert!(Instant::now() < deadline, "timed out waiting for: {words}; last error: {}", status.script_error);
             std::thread::park_timeout(Duration::from_millis(50));
         }
         println!("the slowest answer took {slowest:?}: {rest}");

@@ -86,7 +86,7 @@ fn a_further_project_needs_no_init_and_sets_no_options_of_the_cluster() {
     let table = [
         (
             of_project("blog", "export const init = () => new Cluster({ name: 'test', managers: 5 });"),
-            "`managers` is an option of the cluster: its first project sets it, project `blog` cannot",
+            "`managers` is a cluster option: only the first project can set it, not project `blog`",
         ),
         (of_project("shop", ""), "cluster.js exports the project `shop`, but it was applied to project `blog`"),
         (script(""), "cluster.js exports no `project`, but it was applied to project `blog`"),

@@ -1,5 +1,5 @@
-//! Tests secrets on two real nodes: a task gets its secret, no file has the secret in plain text, and the task still gets the secret when
-//! it restarts while no manager is running.
+//! Tests secrets on two real nodes: a task gets its secret, no file contains the secret in plain text, and the task still gets the secret
+//! when it restarts while no manager is running.
 
 use crate::{
     common::{BOUND, Daemon, until},

@@ -1,5 +1,5 @@
-//! Attackers for tests: clients with certificates that were signed with a cluster's stolen CA key, or by another CA. These clients accept
-//! every server.
+//! Attackers for tests: clients whose certificates were signed with a cluster's stolen CA key or with the key of another CA. These clients
+//! accept every server.
 
 use super::{AnyServer, Daemon};
 use agent::{
@@ -37,21 +37,21 @@ impl Intruder {
         Intruder::showing(files.certificates().expect("the node has joined").0, files.key().expect("the node has joined"))
     }
 
-    /// A client that shows the certificate of a real administrator of this manager's cluster, for comparison with the attackers.
+    /// A client that is a real administrator of this manager's cluster. Tests compare it with the attackers.
     pub fn let_in(manager: &Daemon) -> Intruder {
         let (certificate, key) = manager.admin();
         Intruder::showing(certificate, key)
     }
 
-    /// A client that shows an administrator's certificate that this authority signed at `issued_ms`. The administrator is not in any
-    /// cluster's list of administrators.
+    /// A client with an administrator's certificate, signed by `authority` at `issued_ms`. The administrator is not in any cluster's list
+    /// of administrators.
     pub fn admin(authority: &Authority, issued_ms: u64) -> Intruder {
         let key = pki::new_key();
         let certificate = authority.sign_admin(&pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
         Intruder::showing(certificate, key)
     }
 
-    /// A client that shows a certificate for `node` that this authority signed, but for a new key.
+    /// A client with a certificate for `node`, signed by `authority`. The certificate has a new key instead of the node's own.
     pub fn node(authority: &Authority, node: NodeId, issued_ms: u64) -> Intruder {
         let key = pki::new_key();
         let certificate = authority.sign_node(node, &pki::public_key(&key).expect("the key is valid"), issued_ms).expect("32 bytes");
@@ -68,7 +68,7 @@ impl Intruder {
         Arc::clone(&self.tls)
     }
 
-    /// Reads a key over a node's port.
+    /// Reads from the key-value store over a node's port.
     pub fn asks(&self, address: &str) -> Result<v1::ReadReply, Status> {
         super::block_on(async |spawner| {
             let query = v1::read_request::Query::KvGet(v1::KvGet { key: "a".into() });

@@ -29,7 +29,7 @@ use std::{
 };
 use tonic::Status;
 
-/// Time limit for one step of a healthy cluster, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step of a healthy cluster, long enough for a machine that runs ten times slower than an idle one.
 pub const BOUND: Duration = Duration::from_secs(200);
 
 /// A loopback address that no other test uses. Each test process has its own /24 subnet, and each call returns another host in that subnet.
@@ -149,7 +149,7 @@ impl Daemon {
 
     /// Starts the daemon. Its output goes to `discod.log`.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "the daemon runs already");
+        assert!(self.child.is_none(), "the daemon is already running");
         let log = self.log_file();
         let child =
             self.command().stdout(log.try_clone().expect("the descriptor can be copied")).stderr(log).spawn().expect("discod starts");
@@ -307,8 +307,8 @@ impl Daemon {
         (files.certificates().expect("the node has joined").0, files.key().expect("the node has joined"))
     }
 
-    /// A channel to the node's port that shows this certificate, or none. The channel accepts every server, because the tests are about
-    /// what the server accepts.
+    /// Opens a channel to the node's port, with the client certificate `shown` if there is one. The channel accepts every server, because
+    /// the tests are about what the server accepts.
     pub fn channel(&self, spawner: Spawner, shown: Option<&(Vec<u8>, Vec<u8>)>) -> Channel {
         let identity = shown.map(|(certificate, key)| {
             (vec![CertificateDer::from(certificate.clone())], PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())))

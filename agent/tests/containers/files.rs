@@ -1,4 +1,4 @@
-//! Tests what a container can mount: volumes, folders of the node, and temporary files that are deleted with the container.
+//! Tests what a container can mount: volumes, the node's folders, and temporary files that are deleted with the container.
 
 use crate::rig::{Ground, HOST, busybox, layer, order, shell};
 use agent::model::{
@@ -65,7 +65,7 @@ fn a_volume_gets_the_images_content_once_and_keeps_what_is_written() {
     assert!(ground.volumes().join("shop/db/rows").exists());
     let mut other = ground.connect_in(ClusterId(0xc2), HOST);
     let look = with_mounts(5, "ls /data", vec![volume("shop/db", "/data", false)]);
-    assert_eq!(other.script(&look, &image), Vec::<String>::new(), "another cluster has other volumes");
+    assert_eq!(other.script(&look, &image), Vec::<String>::new(), "clusters must not share volumes");
     ground.assert_clean();
 }
 
@@ -97,7 +97,7 @@ fn local_files_are_mounted_as_a_folder_as_a_file_or_as_the_content_of_a_volume()
                   echo changed >/data/inner/page";
     let expected = ["welcome", "refused", "refused", "mode=1", "mode=2", "inner", "1000:1001", "1000:1001"];
     assert_eq!(rig.script(&with_mounts(1, script, mounts()), &image), expected);
-    // The next container gets the original file, and the volume as the first container has left it.
+    // The next container gets the original file, but the volume keeps the first container's changes.
     let script = "cat /etc/app.conf /data/inner/page /site/inner/page";
     assert_eq!(rig.script(&with_mounts(2, script, mounts()), &image), ["mode=1", "changed", "welcome"]);
     let why = rig.try_start(&with_mounts(3, "ls", vec![local(Digest::new([9; 32]), None, "/x", true)]), &image);
@@ -189,7 +189,7 @@ fn folders_of_the_node_are_attached_without_those_of_disco() {
     fs::create_dir_all(ground.path().join("data/keys")).expect("the disk works");
     fs::write(ground.path().join("data/keys/ca.key"), "secret").expect("the disk works");
     fs::write(ground.path().join("settings"), "mode=1\n").expect("the disk works");
-    // Mount three things: the test's top folder, which contains Disco's own folders, a single file, and a folder that does not exist yet.
+    // Mount three things: the test's top folder (which contains Disco's own folders), a single file, and a folder that does not exist yet.
     let new = ground.path().join("photos/2026");
     let mounts = vec![
         folder(ground.path(), "/all", true),

@@ -44,7 +44,7 @@ fn a_program_finds_what_docker_gives_it() {
         container.hosts = [("db".to_owned(), "10.0.0.9".to_owned())].into();
         container.files_max = Some(5000);
     });
-    // Start the task twice: files that the first start leaves must not disturb the second one.
+    // Start the task twice: files left over from the first run must not affect the second.
     for _ in 0..2 {
         let output = rig.script(&wanted, &image);
         assert_lines(&output, &["GREETING=hello", "HOME=/root", "DISCO_TASK=web.1", "DISCO_NODE_NAME=n1", "cwd=/new/folder"]);
@@ -66,7 +66,7 @@ fn layers_users_and_the_working_folder_are_those_of_the_image() {
     image.layers.push(layer(&ground, 2, |root| {
         fs::create_dir_all(root.join("etc")).expect("the disk works");
         fs::write(root.join("etc/motd"), "upper").expect("the disk works");
-        // A whiteout: the file of the lower layer is gone.
+        // Create a whiteout, which hides the lower layer's file.
         let gone = std::process::Command::new("mknod").arg(root.join("etc/group")).args(["c", "0", "0"]).status();
         assert!(gone.expect("mknod runs").success());
     }));
@@ -214,12 +214,12 @@ fn a_further_program_runs_with_the_same_user_environment_and_rights() {
         .expect("the process runs");
     assert_eq!(text, "/dev/pts/0\r\n33 77\r\nvt100\r\nx\r\ny\r\n");
     assert!(ground.exec(1, &["no-such-program"], None).is_err_and(|why| why.contains("`no-such-program`")));
-    assert!(lives(pid), "the task continues");
+    assert!(lives(pid), "the task must still be running");
     rig.stop(1, 9, 0);
     ground.assert_clean();
 }
 
-/// This protection matters because other programs on the node use the same device files.
+/// The node's device files need protection, because other programs on the node use them too.
 #[test]
 fn a_container_cannot_delete_the_nodes_device_files() {
     let ground = Ground::new();

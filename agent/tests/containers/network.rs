@@ -83,12 +83,12 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so the client's address is
     // translated to 169.254.77.1.
     seen(&ground.network, "127.0.0.1", 8080, "169.254.77.1", 2);
-    assert_eq!(ground.network.page(at("127.0.0.1", ports[&80])), None, "another port is open at one address only");
+    assert_eq!(ground.network.page(at("127.0.0.1", ports[&80])), None, "a non-public port must be open at only one address");
     let refused = rig.try_start(&server(3, vec![port(80, Some(8080), false)]), &image);
     assert!(refused.as_ref().is_err_and(|why| why.contains("8080 is in use")), "{refused:?}");
     // The runner chooses the hardware addresses of its interfaces, because udev would change them otherwise.
     assert_eq!(ground.network.text("ip -o link").matches("link/ether 02:d1:5c:00:").count(), 2);
-    // Another machine that knows the container's own address reaches nothing there.
+    // Another machine must not reach the container at the container's own address, even if it knows that address.
     let find = "ip -4 -o addr show eth0 | tr -s ' ' | cut -d' ' -f4 | cut -d/ -f1";
     let (inside, _) = ground.exec(1, &["sh", "-c", find], None).expect("the process runs");
     let inside = inside.trim();
@@ -101,7 +101,7 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     for number in [1, 2] {
         rig.stop(number, 9, 0);
     }
-    assert_eq!(other.page(at(NODE, 8080)), None, "the port is closed");
+    assert_eq!(other.page(at(NODE, 8080)), None, "the port must be closed");
     ground.assert_clean();
 }
 
@@ -169,7 +169,7 @@ fn datagrams_arrive_also_after_an_update() {
 fn several_runners_share_a_machine_and_a_strict_firewall() {
     let ground = Ground::new();
     let (image, _other) = (busybox(&ground), neighbour(&ground));
-    // ufw and Docker set this policy.
+    // Set the same firewall policy as ufw and Docker do.
     ground.network.text("nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'");
     let second = ground.beside();
     busybox(&second);
@@ -183,7 +183,7 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     assert_eq!(one.script(&shell(2, &out), &image), ["ping"], "the firewall must let the ping through");
     one.stop(1, 9, 0);
     assert!(answer(&ground.network, "127.0.5.2", 8000).ends_with("at web-1"), "the task of the second runner must still answer");
-    // An administrator changes the firewall's policy while a task runs. The runner's clean-up must keep that change.
+    // Simulate an administrator who changes the firewall's policy while a task runs. The runner's clean-up must keep that change.
     ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
     two.stop(1, 9, 0);
     ground.assert_clean();

@@ -1,4 +1,4 @@
-//! Helpers for tests of containers: a runner in a network of its own, images made of busybox, and the messages to the runner.
+//! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions that send messages to the runner.
 
 use crate::common::{BOUND, until};
 use agent::{
@@ -220,17 +220,17 @@ impl Ground {
         }
     }
 
-    /// Starts a runner, unless one runs, and connects to it.
+    /// Starts a runner, unless one is already running, and connects to it.
     pub fn connect(&self) -> Rig {
         self.connect_as(HOST)
     }
 
-    /// As `connect`, for a node that others reach at `host`.
+    /// Like `connect`, for a node that others reach at `host`.
     pub fn connect_as(&self, host: &str) -> Rig {
         self.connect_in(CLUSTER, host)
     }
 
-    /// As `connect_as`, for a node of another cluster.
+    /// Like `connect_as`, for a node of another cluster.
     pub fn connect_in(&self, cluster: ClusterId, host: &str) -> Rig {
         if let Some(Person(name)) = self.person.as_ref().filter(|_| !self.tasks().join("runner.lock").exists()) {
             let given = Command::new("chown").arg("--recursive").arg(format!("{name}:")).arg(self.path()).status();
@@ -278,13 +278,13 @@ impl Ground {
         })
     }
 
-    /// Ends all tasks of the node and its runner, as `disco destroy` does.
+    /// Ends the node's runner and all its tasks, as `disco destroy` does.
     pub fn end(&self) {
         let status = self.runner_command().arg("--end").arg(self.tasks()).status().expect("the process runs");
         assert!(status.success() || std::thread::panicking());
     }
 
-    /// Fails if an ended task has left anything except its record and its log.
+    /// Fails if an ended task has left anything behind except its record and its log.
     pub fn assert_clean(&self) {
         let left = || {
             let mut left: Vec<String> = self.network.text("ip -o link; nft list tables").lines().map(str::to_owned).collect();
@@ -296,7 +296,7 @@ impl Ground {
             left
         };
         let mut last = Vec::new();
-        // The kernel removes network namespaces a moment after their last process.
+        // The kernel removes network namespaces a moment after their last process has ended.
         until("the remains of the tasks to be removed", BOUND, || {
             let now = left();
             if now != last && !now.is_empty() {

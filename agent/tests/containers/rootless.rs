@@ -83,7 +83,7 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
     // Inside, both containers use port 80.
     page(ports[&80]);
     page(others[&80]);
-    // A container reaches the other one at the node's address, but it reaches no program that listens on the node's 127.0.0.1.
+    // One container must reach the other at the node's address, but must not reach a program that listens on the node's 127.0.0.1.
     let secret = ground.network.inside(|| std::net::TcpListener::bind("127.0.0.1:7777").expect("the port is free"));
     let visit = format!("wget -q -O - http://{HOST}:{}/; nc -w 1 127.0.0.1 7777 </dev/null 2>/dev/null || echo refused", others[&80]);
     let (text, exit) = ground.exec(1, &["sh", "-c", &visit], None).expect("the program starts");
@@ -122,7 +122,7 @@ fn the_error_names_what_an_ordinary_user_lacks_and_the_command_that_helps() {
     let mut rig = ground.connect();
     let why = rig.try_start(&shell(1, "true"), &image).expect_err("the user has no ids");
     let help = why.split('`').find(|part| part.starts_with("sudo usermod --add-subuids")).expect(&why);
-    // The command in the error must work without a change.
+    // The command that the error suggests must work exactly as written.
     let words: Vec<&str> = help.split(' ').skip(1).collect();
     assert!(Command::new(words[0]).args(&words[1..]).status().expect("the program starts").success());
     assert_eq!(rig.script(&shell(2, "echo again"), &image), ["again"]);

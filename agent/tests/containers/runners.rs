@@ -78,7 +78,7 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
             });
             rig.call_start(&wanted, &image);
         }
-        // Each round kills the runner a little later, in the middle of another start.
+        // Each round kills the runner a little later, so that a different start is interrupted.
         (0..round).for_each(|_| drop(rig.event()));
         std::thread::park_timeout(Duration::from_millis(3 * round));
         ground.kill_runner();
@@ -87,7 +87,7 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
         // without running the task's program.
         until("all processes to be recorded", BOUND, || processes_of(&ground).is_subset(&recorded()).then_some(()));
         let now = processes_of(&ground);
-        assert!(before.is_subset(&now), "round {round} has ended tasks: {before:?}, {now:?}");
+        assert!(before.is_subset(&now), "tasks were lost in round {round}: {before:?}, {now:?}");
         before = now;
     }
     assert!(before.len() > 10, "only {} tasks were started", before.len());

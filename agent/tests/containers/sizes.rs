@@ -1,4 +1,4 @@
-//! Tests volumes with a size. They need loop devices.
+//! Tests volumes with a size limit. These tests need loop devices.
 
 use crate::{
     common::{BOUND, until},
@@ -53,7 +53,7 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
         chown(root.join("data"), Some(1000), Some(1001)).expect("this process is root");
     }));
     let mut rig = ground.connect();
-    // Four tasks begin at once, and each waits until it sees the files that the other three have created.
+    // Start four tasks at once. Each waits until it sees the files that the other three have created.
     let meet = "touch /data/t$(hostname); until [ $(ls /data | wc -l) = 5 ]; do sleep 0.05; done; echo met; sleep 600";
     (1..=4).for_each(|number| rig.call_start(&with_size(number, Some(32), meet), &image));
     (1..=4).for_each(|_| assert!(matches!(rig.event().1, TaskEvent::Up { .. })));
@@ -81,7 +81,7 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
     fs::write(path(&ground), &damaged).expect("the disk works");
     let why = rig.try_start(&look(7), &image).expect_err("the file system is damaged");
     assert!(why.contains(" e2fsck -f "), "{why}");
-    assert!(fs::read(path(&ground)).is_ok_and(|file| file == damaged), "the file is not formatted again");
+    assert!(fs::read(path(&ground)).is_ok_and(|file| file == damaged), "the file must not be reformatted");
     ground.assert_clean();
 }
 
@@ -110,7 +110,7 @@ fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
     fs::write(ground.volumes().join("_/.db.7.grows"), "").expect("the disk works");
     fs::File::options().write(true).open(path(&ground)).and_then(|file| file.set_len(128 * MIB)).expect("the disk works");
     assert_eq!(room(&mut rig, &image, 5, Some(128)), 60);
-    let why = rig.try_start(&with_size(6, Some(16), "true"), &image).expect_err("ext4 needs a part of the size");
+    let why = rig.try_start(&with_size(6, Some(16), "true"), &image).expect_err("ext4 needs some of the space for itself");
     assert!(why.contains("a size of 16 MiB: its data (12.0 MiB) does not fit"), "{why}");
     assert!((1..12).contains(&room(&mut rig, &image, 7, Some(24))));
     assert_eq!(room(&mut rig, &image, 8, None), 60);

@@ -110,7 +110,7 @@ fn a_fetch_that_is_killed_at_any_moment_continues_where_it_stopped() {
             None
         };
         let fetch = async { Some(rig.images.fetch(&wanted, None, |_| {}).await) };
-        assert_eq!(fetch.or(stop).await, None, "the connection hangs");
+        assert_eq!(fetch.or(stop).await, None, "the fetch must hang until it is killed");
         rig.images.fetch(&wanted, None, |_| {}).await.expect("the download is complete");
     });
     let heads = proxy.asked(&packed.to_string());
@@ -136,7 +136,7 @@ fn simultaneous_requests_for_one_image_share_one_download() {
         let (one, two) = zip(fetch(), fetch()).await;
         assert!(one.is_err() && one == two, "{one:?} {two:?}");
     });
-    assert_eq!(proxy.asked("/app/blobs/").len(), 2, "the configuration and the layer");
+    assert_eq!(proxy.asked("/app/blobs/").len(), 2, "the configuration and the layer must each be fetched once");
     assert_eq!(proxy.asked("/none/manifests/").len(), 1, "the second caller must get the first one's error");
 }
 
@@ -185,7 +185,7 @@ fn the_error_of_a_bad_registry_names_the_reason_and_a_remedy() {
         ("limited", "rate limit"),
         ("closed", "login needed"),
         ("closed/too", "`disco secret set registry/127."),
-        ("circle", "again and again"),
+        ("circle", "too many times"),
         ("away", "10.9.8.7 without encryption"),
         ("odd", "without encryption"),
     ];

@@ -1,6 +1,6 @@
-//! Tests the unpacking of image layers. The files of a valid layer must match its archive. A malicious layer must not reach files outside
-//! its folder. These tests need root, because otherwise the unpacked files would belong to ids from /etc/subuid, which this process cannot
-//! use.
+//! Tests the unpacking of image layers. For a valid layer, the unpacked files must match the archive. A malicious layer must not reach
+//! files outside its folder. These tests need root, because otherwise the unpacked files would belong to ids from /etc/subuid, which this
+//! process cannot use.
 
 use crate::{
     archive::{Archive, DEVICE, Entry, FIFO, FILE, PLAIN, gzip},
@@ -93,7 +93,7 @@ fn whiteouts_and_folders_that_an_archive_does_not_describe_have_the_form_that_ov
         assert_eq!((about.mode() & 0o7777, about.uid()), (mode, owner), "{name}");
     }
     let gone = about(&layer.join("data/sub/gone"));
-    assert!(gone.file_type().is_char_device() && gone.rdev() == 0, "this is how overlayfs hides a file");
+    assert!(gone.file_type().is_char_device() && gone.rdev() == 0, "an overlayfs whiteout must be the character device 0:0");
     for (name, is_opaque) in [("empty", true), ("again", true), ("both", true), ("new", false)] {
         assert_eq!(attribute(&layer.join(name), "trusted.overlay.opaque").is_some(), is_opaque, "{name}");
     }
@@ -124,8 +124,8 @@ fn no_archive_changes_files_outside_its_layer() {
         (new().file(".wh...", ""), "not a file"),
         (new().file("a/.wh..", ""), "not a file"),
         (new().file("a/.wh.", ""), "not a file"),
-        (new().folder("a", 0o755, 0).file("a", "x"), "something else"),
-        (new().with(&[("path", &deep)]).file("x", ""), "contain each other"),
+        (new().folder("a", 0o755, 0).file("a", "x"), "already has a folder"),
+        (new().with(&[("path", &deep)]).file("x", ""), "nested too deeply"),
         (new().with(&[("path", &"n".repeat(300))]).file("x", ""), "too long"),
         (new().with(&[("GNU.sparse.major", "1")]).file("x", ""), "--sparse"),
         (new().add(Entry { path: "x", kind: b'S', ..PLAIN }), "--sparse"),
@@ -178,7 +178,7 @@ fn an_incomplete_layer_leaves_no_files() {
     };
     std::thread::scope(|scope| {
         let kill = scope.spawn(|| {
-            until("the layer's second file is begun", BOUND, || {
+            until("the layer's second file has data", BOUND, || {
                 let folder = rig.layers().into_iter().find(|name| name.ends_with(".new"))?;
                 fs::metadata(rig.layer(&name).with_file_name(folder).join("b")).ok().filter(|about| about.len() > 0)
             });

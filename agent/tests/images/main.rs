@@ -27,7 +27,7 @@ fn an_image_comes_from_a_private_registry_to_the_runner() {
     let name = format!("{}/acme/app:1.0", registry.address);
     let login = |password: &str| Some(Login { user: USER.0.into(), password: password.into() });
 
-    let why = block_on(Rig::new().images.resolve(&name, login(USER.1))).expect_err("no authority has signed its certificate");
+    let why = block_on(Rig::new().images.resolve(&name, login(USER.1))).expect_err("no trusted CA signed the registry's certificate");
     assert!(why.contains("does not trust") && why.contains("update-ca-certificates"), "{why}");
     let rig = Rig::trusting(Some(registry.certificate()));
     block_on(async {

@@ -12,7 +12,7 @@ use std::{
     thread,
 };
 
-/// The head of a request in lower case.
+/// A request's head (request line and headers), converted to lower case.
 pub struct Request(pub String);
 
 impl Request {

@@ -50,7 +50,7 @@ impl Rig {
         self.folder.path()
     }
 
-    /// Starts the runner if none runs, and returns its socket.
+    /// Starts the runner unless it is already running, and returns its socket.
     pub fn runner(&self) -> PathBuf {
         let folder = self.path().join("tasks");
         let mut command = Command::new(env!("CARGO_BIN_EXE_discod"));
@@ -81,7 +81,7 @@ impl Rig {
         match answer {
             Ok(Some(LayerAnswer::Unpacked)) => Ok(()),
             Ok(Some(LayerAnswer::Refused(why) | LayerAnswer::Full { why })) => Err(why),
-            other => panic!("the runner gives no answer: {other:?}"),
+            other => panic!("the runner did not answer: {other:?}"),
         }
     }
 
@@ -97,7 +97,7 @@ impl Rig {
         })
     }
 
-    /// Makes all files of images two hours old.
+    /// Sets the modification time of all image files to two hours ago.
     pub fn age_images(&self) {
         let then = SystemTime::now() - Duration::from_secs(7_200);
         for folder in ["blobs", "records"] {
@@ -108,7 +108,7 @@ impl Rig {
         }
     }
 
-    /// The names in the folder with all layers, without those that end with `.unsynced`.
+    /// Lists the folder that holds the layers. Leaves out names that end with `.unsynced`.
     pub fn layers(&self) -> BTreeSet<String> {
         let entries = fs::read_dir(self.path().join("tasks").join(layers::FOLDER)).into_iter().flatten().flatten();
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).filter(|name| !name.ends_with(".unsynced")).collect()

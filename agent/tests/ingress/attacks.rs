@@ -31,7 +31,7 @@ fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
     rig.serve(&[&task]);
     has(&ask(&mut rig.tls(), &get("/", "closed.example.org", "")), &["HTTP/1.1 421"]);
     for name in ["plain.example.org", "other.example"] {
-        assert!(rig.try_tls(name, "http/1.1").is_err(), "there is no certificate for {name}, and none of another name is shown");
+        assert!(rig.try_tls(name, "http/1.1").is_err(), "{name} has no certificate, so the handshake must fail");
     }
 }
 
@@ -85,7 +85,7 @@ fn no_request_can_be_smuggled_to_a_task() {
         let is_refused = answers.starts_with("HTTP/1.1 400") && !answers.contains("/outer");
         assert!(is_refused || count("host") == count("x-forwarded-for"), "{what}:\n{answers}");
     }
-    // No answer is left over from the attacks: each visitor gets the answer to its own request.
+    // No answer may be left over from the attacks: each visitor must get the answer to its own request.
     for n in 0..5 {
         has(&ask(&mut rig.tls(), &get(&format!("/own{n}"), "example.org", "")), &[&format!("GET /own{n} HTTP/1.1")]);
     }
@@ -138,7 +138,7 @@ fn answers_that_no_visitor_reads_need_little_memory() {
     let _visitors: Vec<_> = (0..VISITORS).map(visitor).collect();
     let begun = Instant::now();
     while task.connections.load(std::sync::atomic::Ordering::SeqCst) < VISITORS * 8 {
-        assert!(begun.elapsed() < LONG, "the task gets too few requests");
+        assert!(begun.elapsed() < LONG, "the task received too few requests");
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
     }
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process still runs");

@@ -1,4 +1,4 @@
-//! Tests what visitors of public services get, with the real process `discod ingress` and real sockets.
+//! Tests the responses that visitors of public services get. The tests use a real `discod ingress` process and real sockets.
 
 mod attacks;
 mod rig;
@@ -32,7 +32,7 @@ fn names_lead_to_https_and_to_the_first_name_once_there_is_a_certificate() {
     has(&ask(&mut rig.plain(), &get("/x?y=1", "www.example.org", "")), &["HTTP/1.1 308", &secure]);
     let mut www = rig.try_tls("www.example.org", "http/1.1").expect("the certificate has this name");
     has(&ask(&mut www, &get("/x?y=1", "www.example.org", "")), &["HTTP/1.1 308", &secure]);
-    // This header comes from another proxy, which has received the request over HTTPS.
+    // Simulate another proxy that received the request over HTTPS and added this header.
     let answer = ask(&mut rig.plain(), &get("/", "example.org", "X-Forwarded-Proto: https\r\n"));
     has(&answer, &["200 OK", "x-forwarded-proto: https\r\n"]);
     has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["200 OK", "x-forwarded-proto: https\r\n"]);
@@ -110,13 +110,13 @@ fn requests_avoid_dead_tasks_and_wait_for_the_next_one() {
     let answers: Vec<String> = (0..60).map(|_| ask(&mut visitor, &get("/", "example.org", ""))).collect();
     assert!(answers.iter().all(|answer| answer.starts_with("HTTP/1.1 200")));
     for task in [&one, &two] {
-        assert!(answers.iter().any(|answer| answer.contains(&format!("port {}\n", task.address.port()))), "both tasks take part");
+        assert!(answers.iter().any(|answer| answer.contains(&format!("port {}\n", task.address.port()))), "both tasks must get requests");
     }
     rig.serve(&[]);
     let begun = Instant::now();
     let refused = ask(&mut visitor, &get("/", "example.org", ""));
     has(&refused, &["HTTP/1.1 503", "retry-after: "]);
-    assert!(begun.elapsed() > Duration::from_secs(1), "a task could have come back");
+    assert!(begun.elapsed() > Duration::from_secs(1), "the request must wait for a task to come back");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| ask(&mut rig.tls(), &get("/", "example.org", "")));
         rig.serve(&[&one]);
@@ -134,7 +134,7 @@ fn a_task_that_closes_unused_connections_loses_no_request() {
         // Time the next request so that it arrives just when the task closes its idle connection.
         thread::sleep(Duration::from_millis(190 + round % 5 * 5));
     }
-    assert!(task.connections.load(SeqCst) > 1, "the task has closed some");
+    assert!(task.connections.load(SeqCst) > 1, "the task should have closed some idle connections");
 }
 
 #[test]
@@ -152,7 +152,7 @@ fn requests_are_remembered_without_their_secrets() {
     rig.serve(&[]);
     let (mut stay, is_over) = (Duration::from_millis(50), || rig.requests().0.requests.len() == 3);
     while !is_over() {
-        assert!(stay < Duration::from_secs(5), "visitors have left, but no request is over");
+        assert!(stay < Duration::from_secs(5), "visitors disconnected, but none of their requests was recorded");
         let mut stream = rig.plain();
         stream.write_all(get("/left", "plain.example.org", "").as_bytes()).expect("the process reads");
         thread::sleep(stay);

@@ -1,5 +1,5 @@
-//! Starts the real process `discod ingress`, the HTTP proxy in front of public services. The test plays the two processes that it talks to:
-//! the daemon, and `discod links`, which opens connections to tasks.
+//! Starts the real process `discod ingress`, the HTTP proxy in front of public services. The test stands in for the two processes that the
+//! ingress talks to: the daemon, and `discod links`, which opens connections to tasks.
 
 use super::task::Task;
 use agent::{
@@ -189,7 +189,7 @@ impl Rig {
         self.try_tls("example.org", "http/1.1").expect("the certificate is valid")
     }
 
-    /// The process id. The test finds the process by the file `ingress.life`, which the process keeps open.
+    /// The process id. The test looks for the process that has the file `ingress.life` open.
     pub fn pid(&self) -> u32 {
         let of_folder = |pid: &u32| {
             let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();

@@ -69,7 +69,7 @@ fn serve(stream: &TcpStream, idle: Duration) -> io::Result<()> {
         if head.starts_with("GET /events ") {
             out.write_all(b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n8\r\ndata: 0\n\r\n")?;
             // Wait until the visitor has seen the first event before sending the next one. The visitor signals this by creating the file
-            // that the header `X-Seen` names.
+            // named in the `X-Seen` header.
             let seen = value("x-seen").unwrap_or_default();
             while !std::path::Path::new(&seen).exists() {
                 thread::sleep(Duration::from_millis(10));

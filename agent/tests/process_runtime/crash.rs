@@ -147,7 +147,7 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
     assert!(pids.len() == 3 && pids.iter().all(|pid| lives(*pid)), "{words:?}");
     let spoken = |number: u32| fs::metadata(folder.path().join(format!("logs/{number}.web/log"))).is_ok_and(|log| log.len() > 0);
     until("each task to have printed its line", BOUND, || (1..=3).all(spoken).then_some(()));
-    // The third task ends while no daemon runs.
+    // End the third task while no daemon is running.
     let third = ProcessRecord::of(pids[2]).expect("/proc exists").expect("the process still runs");
     third.end(BOUND).expect("this user may end the process");
     let is_over = || all_in(&folder.path().join("tasks")).is_ok_and(|tasks| tasks.iter().any(|task| task.exit.is_some()));
@@ -192,8 +192,8 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
         // Since Linux 6.15, the kernel also reports the exit status of a process that is not a child of the caller.
         let exit = loop {
             match rig.event().await {
-                // The first runner was killed after it had started the task, but before it had confirmed the call. So the daemon repeats
-                // the call, and the next runner answers that the task runs already.
+                // This event arrives if the first runner was killed after starting the task but before confirming the call. The daemon then
+                // repeats the call, and the next runner answers that the task is already running.
                 (2, TaskEvent::Up { ready: true, .. }) => {}
                 (2, TaskEvent::Ended(exit)) => break exit,
                 other => panic!("task 2 should have ended: {other:?}"),
@@ -209,7 +209,7 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
     });
 }
 
-/// How many tasks a round of the next test starts.
+/// The number of tasks that the next test starts in each round.
 const STARTS: u64 = 15;
 
 /// The processes of this node's tasks, found by a variable in their environment.
@@ -255,7 +255,7 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
         let unrecorded = || processes_of(node).difference(&recorded()).copied().collect::<Vec<_>>();
         until("all processes to be recorded", BOUND, || unrecorded().is_empty().then_some(()));
         let now = processes_of(node);
-        assert!(before.is_subset(&now), "round {round} has ended tasks: {before:?}, {now:?}");
+        assert!(before.is_subset(&now), "tasks were lost in round {round}: {before:?}, {now:?}");
         before = now;
         round += 1;
     }
@@ -293,7 +293,7 @@ fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
         let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
         assert!(numbers.len() == lines.len() && numbers.last() == Some(&LAST), "{:?}", lines.last());
-        assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no line is missing or twice");
+        assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
         rig.stop(1, 15, 5_000).await;
     });
 }
@@ -355,7 +355,7 @@ fn a_started_runner_removes_the_groups_that_a_killed_one_left() {
     agent.kill();
     folder.kill_runner();
     let groups = groups_of(folder.path());
-    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("where there are groups, we may make them"));
+    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("this process may create control groups"));
     common::block_on(async |spawner| {
         let rig = Rig::open(folder.path(), node, &spawner);
         for _ in 1..=3 {
@@ -377,9 +377,9 @@ fn tasks_of_a_dead_daemon_can_be_ended_with_their_records() {
     agent.kill();
     let groups = groups_of(folder.path());
     // Simulate a runner that created a task's control group, but died before it wrote the task's record.
-    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("where there are groups, we may make them"));
+    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("this process may create control groups"));
     end_recorded(&folder.path().join("tasks"), Duration::from_secs(5)).expect("this test started the processes");
     assert!(words.iter().all(|pid| !lives(pid.parse().expect("a pid"))));
     assert!(groups.iter().all(|node| !node.exists()), "{groups:?}");
-    end_recorded(&folder.path().join("nothing"), Duration::ZERO).expect("no folder, no tasks");
+    end_recorded(&folder.path().join("nothing"), Duration::ZERO).expect("a missing folder is not an error");
 }

@@ -1,4 +1,4 @@
-//! Tests what happens to tasks and their output when the disk with the logs hangs.
+//! Tests what happens to tasks and their output when the log disk hangs.
 
 use crate::{
     common,
@@ -91,18 +91,18 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         let last = rig.line(1, |line| line.starts_with("wrote "));
         let numbers: Vec<usize> = last.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
         let [wrote, longest_ms, times] = numbers[..] else { panic!("{last}") };
-        // The runtime begins to discard output after 400 ms. The remaining time is a margin for a busy machine.
+        // The runtime begins to discard output after 400 ms. The rest of this limit is a margin for a busy machine.
         assert!(longest_ms < FROZEN.as_millis() as usize * 3 / 4, "{last}");
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
         let text: Vec<String> = lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
         let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
         let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();
-        assert!(missing > 100, "the pipe holds 64 lines: {missing}");
+        assert!(missing > 100, "the pipe holds only 64 lines, yet just {missing} were reported lost");
         // If the disk is still slow, earlier summary lines may have been discarded too.
         assert_eq!(present + missing, wrote + times - 1, "{last}");
         match rig.event().await {
             (1, TaskEvent::OutputLost { lines, .. }) => assert!(lines > 0 && lines <= missing as u64, "{lines} of {missing}"),
-            other => panic!("the lost output was to be reported, not {other:?}"),
+            other => panic!("expected a report of lost output, got {other:?}"),
         }
         rig.stop(1, 9, 0).await;
     });

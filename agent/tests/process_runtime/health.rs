@@ -157,7 +157,7 @@ fn a_paused_task_is_not_checked_and_an_unhealthy_one_ends_as_failed() {
         let before = count();
         async_io::Timer::after(Duration::from_millis(700)).await;
         // One check may have begun before the pause.
-        assert!(count() <= before + 1, "three checks were due");
+        assert!(count() <= before + 1, "a paused task must not be checked");
         pause(false);
         while count() < before + 2 {
             async_io::Timer::after(Duration::from_millis(10)).await;
@@ -201,11 +201,11 @@ fn a_new_runner_and_a_new_daemon_continue_the_checks_with_the_tasks_secrets() {
     common::block_on(async |spawner| {
         let rig = Rig::open(ground.path(), node, &spawner);
         match rig.event().await.1 {
-            TaskEvent::Up { ready, limits, .. } => assert!(ready && limits.is_some(), "a check has passed before"),
+            TaskEvent::Up { ready, limits, .. } => assert!(ready && limits.is_some(), "the task must be ready, since a check passed"),
             other => panic!("the task should run: {other:?}"),
         }
         rig.found().await;
-        assert_eq!(result(&rig).await, None, "the result may have been lost");
+        assert_eq!(result(&rig).await, None, "the result must be reported again, in case it was lost");
         let before = lines();
         while lines() < before + 2 {
             async_io::Timer::after(Duration::from_millis(10)).await;

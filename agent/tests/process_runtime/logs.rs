@@ -28,7 +28,7 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         let tail = async || rig.lines(Wanted { service: "web".into(), tail: 1, ..Wanted::default() }).await;
         let begun = Instant::now();
         while tail().await.first().is_none_or(|line| line.text != b"done") {
-            assert!(begun.elapsed() < BOUND * 3, "the task still writes");
+            assert!(begun.elapsed() < BOUND * 3, "the task did not finish writing in time");
             async_io::Timer::after(Duration::from_millis(200)).await;
         }
         let length = || log.length().expect("the log can be read") - log.begin().expect("the log can be read");
@@ -36,8 +36,8 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         let blocks = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&log.log).expect("the file exists")) * 512;
         assert!(blocks <= limits::TASK_LOG_BYTES_MAX + 64 * 1024, "{blocks} bytes on disk");
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
-        assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line is whole");
-        assert!(lines.windows(2).all(|pair| pair[0].at_ms <= pair[1].at_ms), "times do not go back");
+        assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line is cut off");
+        assert!(lines.windows(2).all(|pair| pair[0].at_ms <= pair[1].at_ms), "timestamps must not go backwards");
         let (first, last) = (lines[0].at_ms, lines[lines.len() - 1].at_ms);
         let since = rig.lines(Wanted { service: "web".into(), since_ms: last, ..Wanted::default() }).await;
         assert!(since.len() <= lines.len() && since.iter().all(|line| line.at_ms >= last), "{first} to {last}");

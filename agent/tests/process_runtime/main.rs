@@ -69,8 +69,8 @@ fn a_task_has_exactly_the_documented_environment() {
         }
         let (first, second) = (ports[&80], ports[&443]);
         assert!(first != second && has(&format!("PORT={first}")) && has(&format!("DISCO_PORT_443={second}")), "{text:#?}");
-        assert!(!text.iter().any(|line| line.starts_with("CARGO")), "the daemon's own variables stay with it");
-        assert!(!has("4"), "only stdio, and 3 for `ls` itself: {text:#?}");
+        assert!(!text.iter().any(|line| line.starts_with("CARGO")), "the task must not inherit the daemon's variables");
+        assert!(!has("4"), "only stdio and descriptor 3 (used by `ls`) may be open: {text:#?}");
         assert!(has("SigBlk:\t0000000000000000") && has("SigIgn:\t0000000000000000"), "{text:#?}");
     });
 }
@@ -127,7 +127,7 @@ fn a_task_keeps_its_port_over_restarts() {
         rig.stop(1, 9, 0).await;
         let _busy = std::net::TcpListener::bind(("127.0.0.1", first[&80])).expect("the port is free again");
         let (_, moved) = rig.start(with_port(1)).await;
-        assert_ne!(moved, first, "another program has taken the port");
+        assert_ne!(moved, first, "the task must get a new port if its old one is taken");
         rig.stop(1, 9, 0).await;
         rig.stop(2, 9, 0).await;
     });
@@ -145,7 +145,7 @@ fn a_task_that_ignores_its_stop_signal_is_killed_with_all_its_processes() {
         assert_eq!(children.len(), 3, "{log}");
         let before = Instant::now();
         assert_eq!(rig.stop(1, 15, 300).await, Exit::Signal(9));
-        assert!(before.elapsed() >= Duration::from_millis(300), "the task must get the time that the stop allows");
+        assert!(before.elapsed() >= Duration::from_millis(300), "the task must get the full stop timeout");
         for child in children.into_iter().chain([pid]) {
             until("all processes of the task have ended", BOUND, || (!lives(child)).then_some(()));
         }
@@ -165,9 +165,9 @@ fn a_stop_waits_for_the_program_behind_a_shell() {
         order.spec.env = [("SERVER".to_owned(), server.to_owned())].into();
         rig.start(order).await;
         rig.line(1, |line| line == "ready");
-        assert_eq!(rig.stop(1, 15, 10_000).await, Exit::Signal(15), "the shell ends at once");
+        assert_eq!(rig.stop(1, 15, 10_000).await, Exit::Signal(15), "the shell must end at once");
         let lines = rig.lines(Wanted { service: "web".into(), tail: 1, ..Wanted::default() }).await;
-        assert_eq!(lines[0].text, b"saved", "the server must get the time that the stop allows");
+        assert_eq!(lines[0].text, b"saved", "the server must get the full stop timeout");
     });
 }
 
@@ -186,7 +186,7 @@ fn all_processes_of_a_task_end_even_without_a_cgroup() {
         sweep(&task, true).expect("this test started the processes");
         let left: Vec<&u32> = children.iter().chain([&pid]).filter(|pid| lives(**pid)).collect();
         assert!(children.len() == 2 && left.is_empty(), "{log} {left:?}");
-        assert!(lives(bystander.0.id()), "another node's task of the same name lives on");
+        assert!(lives(bystander.0.id()), "another node's task of the same name must survive");
         assert_eq!(rig.ended().await, Exit::Signal(9));
     });
 }
@@ -220,7 +220,7 @@ fn many_starts_and_stops_leave_nothing() {
         let logs = || fs::read_dir(&rig.logs).expect("the folder can be listed").flatten().filter(|entry| entry.path().is_dir()).count();
         until("old logs to be deleted", BOUND, || (logs() == limits::TASK_LOGS_KEPT + 1).then_some(()));
         let newest = rig.lines(Wanted { service: "web".into(), task: "web.200".into(), ..Wanted::default() }).await;
-        assert_eq!(newest.len(), 1, "a forgotten task's log can still be read");
+        assert_eq!(newest.len(), 1, "a forgotten task's log must still be readable");
     });
 }
 
@@ -233,8 +233,8 @@ fn anonymous_kib(pid: u32) -> u64 {
 #[test]
 fn a_paused_task_can_be_continued_and_stopped() {
     on_a_node(async |rig, _| {
-        // `Pause` reports nothing when it is done. But calls are carried out in order. So send a `Start` for the task that already runs,
-        // and wait for the event that answers it.
+        // `Pause` reports nothing when it is done. But calls are carried out in order. So send a `Start` for the task that is already
+        // running, and wait for the event that answers it.
         let pause = async |on| {
             rig.runtime.carry_out(TaskCall::Pause { number: TaskNumber(1), on });
             rig.call_start(shell(1, "true"));

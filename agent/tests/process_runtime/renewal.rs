@@ -92,7 +92,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
                 match input {
                     Input::Task { event: TaskEvent::Up { .. }, .. } => {}
                     Input::Task { number, event: TaskEvent::Ended(exit) } => drop(ends.insert(number.0, exit)),
-                    other => panic!("a task was to run to its end: {other:?}"),
+                    other => panic!("expected the task to run to its end, got {other:?}"),
                 }
             }
         }
@@ -105,7 +105,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             let lines = rig.lines(Wanted { service: "web".into(), task: number.to_string(), ..Wanted::default() }).await;
             let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
             assert!(numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)), "{:?}", lines.last());
-            assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no line is missing or twice");
+            assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
         }
         // The runner must also reap the processes that it started before a renewal.
         let is_zombie = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("State:\tZ"));
@@ -147,7 +147,7 @@ fn a_renewal_is_refused_while_the_runner_unpacks_an_image() {
         wire::send(&mut &layer, &request).await.expect("the runner reads");
         match ask(ground, Path::new(DISCOD)).await {
             Some(Renewal::Refused(why)) => assert!(why.contains("unpacking an image"), "{why}"),
-            other => panic!("the layer never arrives completely: {other:?}"),
+            other => panic!("expected a refusal while the layer is incomplete, got {other:?}"),
         }
         drop(layer);
         assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(Renewal::Done));
@@ -172,13 +172,13 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
         for (program, reason) in bad {
             match ask(&ground, &program).await {
                 Some(Renewal::Refused(why)) => assert!(why.contains(reason), "{why}"),
-                other => panic!("{} was to be refused: {other:?}", program.display()),
+                other => panic!("{} should have been refused: {other:?}", program.display()),
             }
             assert!(ground.runner() == runner && parent_of(task) == runner.pid);
         }
         // After a failed execve(2), the runner must still ignore SIGPIPE (signal 13), or a closed connection would kill it.
         let status = fs::read_to_string(format!("/proc/{}/status", runner.pid)).expect("the process runs");
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel tells it");
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel reports SigIgn");
         assert_eq!(u64::from_str_radix(ignored.trim(), 16).expect("a mask") >> 12 & 1, 1, "{ignored}");
         let crashes = script(ground.path(), "crashes", &format!("[ \"$2\" = --check ] && printf '{}'", FORM.escape_default()));
         assert_eq!(ask(&ground, &crashes).await, None);
@@ -186,7 +186,7 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
         assert!(lives(task));
-        // The task is not a child of the new runner. Linux before 6.15 does not tell how such a process has ended.
+        // The task is not a child of the new runner. Linux before 6.15 does not report how such a process has ended.
         assert!([Exit::Signal(15), Exit::Unknown].contains(&rig.stop(1, 15, 5_000).await));
     });
 }

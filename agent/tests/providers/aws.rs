@@ -136,7 +136,7 @@ fn a_cluster_can_be_in_a_network_of_ones_own_and_foreign_users_of_its_group_are_
     let launched = aws.launch(&there.request(2)).expect("the instance is launched");
     let found = admin.describe_instances(&[launched.id], &[]).expect("EC2 answers");
     assert_eq!((found[0].subnet.as_ref(), found[0].vpc.as_ref()), (Some(&chosen.id), Some(&chosen.vpc)));
-    assert_eq!(aws.strangers_in_groups().expect("EC2 answers"), [""; 0], "the cluster's own machine is no stranger");
+    assert_eq!(aws.strangers_in_groups().expect("EC2 answers"), [""; 0], "the cluster's own machine must not be listed");
 
     // A machine and a group that do not belong to the cluster.
     let mut foreign = RunInstances::new(&there.parameters[parameter::IMAGE], "t4g.micro", "foreign");
@@ -232,8 +232,8 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     let drift = || aws.drift(&parameters).expect("EC2 answers");
     assert_eq!(drift(), []);
 
-    // An administrator adds a rule by hand that opens a port to one address. The rule must stay when a service opens the same port to all
-    // addresses, and also when the service no longer needs the port.
+    // Simulate an administrator who adds a rule by hand, to open a port to one address. The rule must stay when a service opens the same
+    // port to all addresses, and also when the service no longer needs the port.
     let own_rule = Rule::tcp(8081, Peer::Ipv4("203.0.113.7/32".into()));
     aws.client().authorize_ingress(&group, std::slice::from_ref(&own_rule)).expect("the port was opened");
     let (web, dns) = (OpenPort::tcp(8081), OpenPort { port: 53, udp: true });
@@ -245,7 +245,7 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
         let wanted = wanted.iter().copied().collect();
         assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), expected);
         assert_eq!(aws.change_ports(&wanted).expect("EC2 answers"), expected);
-        assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), PortChanges::default(), "nothing is left to do");
+        assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), PortChanges::default(), "no change may be left");
         assert_eq!(drift(), []);
     }
     let group_now = aws.client().describe_security_groups(std::slice::from_ref(&group), &[]).expect("EC2 answers").remove(0);

@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit until a change becomes visible.
+/// How long to wait for a change to become visible.
 const BOUND: Duration = Duration::from_secs(200);
 
 /// The environment in which a provider is tested, for one cluster.
@@ -21,7 +21,7 @@ pub trait Stage: Sync {
     /// Returns a new provider object with no cached state, as a newly elected leader would have.
     fn provider(&self) -> Box<dyn Provider>;
 
-    /// Returns the same request for the same ordinal.
+    /// Returns a launch request. The same ordinal always gives the same request.
     fn request(&self, ordinal: u32) -> LaunchRequest;
 
     fn first(&self) -> FirstLaunch {
@@ -175,7 +175,7 @@ fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     assert_eq!(
         carry_out(&*provider, &ProviderCall::Terminate { id: format!("{id}7") }),
         Provided::Done,
-        "terminating an instance that no longer exists succeeds"
+        "terminating a nonexistent instance must succeed"
     );
     assert_eq!(provider.drift(&BTreeMap::new()).expect("the provider answers"), []);
     is(stage, &id, InstanceState::Running);
@@ -193,7 +193,7 @@ fn an_unknown_instance_is_named_in_the_error(stage: &impl Stage) {
     assert_eq!(
         carry_out(&*stage.provider(), &ProviderCall::Terminate { id: other }),
         Provided::Done,
-        "terminating an instance that no longer exists succeeds"
+        "terminating a nonexistent instance must succeed"
     );
     until("one instance is billed", || stage.billed() == 1);
 }

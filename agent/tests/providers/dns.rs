@@ -60,8 +60,8 @@ fn records_that_somebody_else_has_set_are_never_changed() {
     }
     assert_eq!((set("*.a.org", &[]), values("*.a.org"), values("_disco-any.a.org")), (Ok(()), vec![], vec![]));
 
-    // An administrator sets two records by hand. The cluster had set `www.a.org` before, and has never set `old.a.org`. It must now change
-    // neither record.
+    // Simulate an administrator who sets two records by hand. The cluster had set `www.a.org` before, and has never set `old.a.org`. From
+    // now on, the cluster must change neither record.
     assert_eq!(set("www.a.org", &["192.0.2.1"]), Ok(()));
     for name in ["www.a.org", "old.a.org"] {
         by_hand(name);

@@ -1,5 +1,5 @@
-//! Tests what only the local provider does. A shell script replaces `discod`: it detaches, waits until the provider has recorded its pid,
-//! appends the pid to the file `started`, and sleeps.
+//! Tests behaviour that is specific to the local provider. A shell script stands in for `discod`: it detaches, waits until the provider has
+//! recorded its pid, appends the pid to the file `started`, and sleeps.
 
 use crate::conformance::{self, Stage};
 use agent::{
@@ -142,7 +142,7 @@ fn the_first_instance_originates_and_the_others_join() {
         assert_eq!(config["cluster_id"].as_str(), Some("0123456789abcdef"));
     }
     let mode = fs::metadata(project.instance("i-2").join("disco.toml")).expect("the file exists").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "the file contains a token");
+    assert_eq!(mode & 0o777, 0o600, "the file must be private, because it contains a token");
     assert_eq!(states(&project), [("i-1".into(), InstanceState::Running), ("i-2".into(), InstanceState::Running)]);
 }
 
@@ -158,7 +158,7 @@ fn repeating_a_call_changes_nothing() {
 
     let other = LaunchRequest { operation: OperationId { index: 99, ..request(2).operation }, ..request(2) };
     let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(other)) else {
-        panic!("another operation cannot use the same ordinal")
+        panic!("another operation must not reuse the ordinal")
     };
     assert!(why.contains("i-2") && why.contains(&request(2).operation.to_string()), "{why}");
 
@@ -176,7 +176,7 @@ fn repeating_a_call_changes_nothing() {
     }
     assert_eq!(project.alive(), [0u32; 0]);
     let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(request(2))) else {
-        panic!("a terminated instance cannot be started")
+        panic!("launching a terminated instance must fail permanently")
     };
     assert!(why.contains("terminated"), "{why}");
     provider.terminate("i-77").expect("terminating an unknown instance succeeds");
@@ -283,7 +283,7 @@ fn a_program_that_fails_is_reported_with_the_path_of_its_log() {
     fs::write(project.folder.path().join("stand-in"), "#!/bin/sh\necho 'unknown key `nam`' >&2\nexit 2\n")
         .expect("the file can be written");
     let Provided::Failed { why, final_: false } = carry_out(&project.provider(), &ProviderCall::Launch(request(3))) else {
-        panic!("the program fails")
+        panic!("expected a temporary failure")
     };
     assert!(why.contains("i-3/discod") && why.contains("discod.log"), "{why}");
     let log = fs::read_to_string(project.instance("i-3").join("discod.log")).expect("the file can be read");

@@ -21,7 +21,7 @@ fn host(source: &str) -> ScriptHost {
     ScriptHost::for_cluster(options(memory(&[("cluster.js", &format!("{INIT}{source}"))])))
 }
 
-/// The error message for a configure() that consists of these statements. The statements begin in line 3 of the script.
+/// Runs a configure() that consists of these statements, and returns its error message. The statements begin on line 3 of the script.
 fn configure_fails(statements: &str) -> String {
     let source = format!("export async function configure(cluster) {{\n  {statements}\n}}");
     smol::block_on(host(&source).configure(&Session::default())).expect_err(statements).in_words()
@@ -82,7 +82,7 @@ fn configure_may_read_the_cluster_and_may_be_missing() {
     let (_, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(declared.declaration.keys["seen"], "yes");
     assert_eq!(session.operations(), ["key.get", "cluster.nodes"]);
-    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is no error");
+    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is not an error");
     assert!(declared.declaration.services.is_empty() && declared.registrations.is_empty());
 }
 
@@ -124,7 +124,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
         ("cluster.service('web', 'x');", "TypeError: a service's spec must be an object like { command: [\"…\"] }, not \"x\""),
         (
             "cluster.service('a', { command: ['x'] }); cluster.service('a', { command: ['y'] });",
-            "cluster.js:3:60: in configure(): Error: service `a` is declared twice, and not the same way",
+            "cluster.js:3:60: in configure(): Error: service `a` is declared twice with different specs",
         ),
         (
             "await cluster.scale(3);",
@@ -205,7 +205,7 @@ fn after_configure_every_call_takes_effect_at_once() {
         let mut host = host(source);
         host.configure(&session).await.expect("the script succeeds");
         host.hook("leader", json!({ "id": "0a", "name": "n1" }), &session).await.expect("the script succeeds");
-        host.hook("follower", Value::Null, &session).await.expect("a missing function is no error");
+        host.hook("follower", Value::Null, &session).await.expect("a missing function is allowed");
         host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
     assert_eq!(session.operations(), ["cluster.scale", "service.set", "service.scale", "service.restart", "key.set", "every.stop"]);
@@ -279,7 +279,7 @@ fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
         host.stop();
         let error = host.registered(1, Value::Null, &second).await.expect_err("function 1 differs from the registered one").in_words();
         assert!(
-            error.starts_with("cluster.js: configure() failed: it registers other functions than the last time (every, on)"),
+            error.starts_with("cluster.js: configure() failed: it registered different functions than last time (every, on)"),
             "{error}"
         );
         host.registered(1, Value::Null, &first).await.expect("the same registration succeeds");

@@ -132,7 +132,7 @@ fn a_cluster_object_survives_the_idle_exit_of_its_executor() {
         assert!(!PathBuf::from(format!("/proc/{pid}")).exists(), "the idle executor must have ended");
         // A new executor evaluates the module again, so the module's variables have their initial values.
         assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
-        // The executor ends again because it is idle. This time the host notices only at the next call.
+        // Wait until the idle executor exits again. This time the host notices only at the next call.
         wait_until(|| host.pid().is_none_or(is_dead));
         assert_eq!(host.call("bootstrap", vec![Arg::Handle], &session).await.expect("the script succeeds"), json!(["c", 1]));
     });

@@ -94,7 +94,7 @@ fn a_script_with_too_much_memory_is_stopped_with_the_reason() {
     assert!(buffer.contains("RangeError"), "{buffer}");
     let deep = seen_within(Limits::default(), &body("eval('('.repeat(100000) + ')'.repeat(100000))"));
     assert!(deep.contains("nested too deeply"), "{deep}");
-    // 40 MiB are allowed.
+    // A string of 40 MiB must still fit within the limit.
     assert_eq!(returns("return 'x'.repeat(1024).repeat(40 * 1024).length"), json!(40 * 1024 * 1024));
 }
 
@@ -133,7 +133,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
             .to_string();
         assert_eq!(error, "client.js: bootstrap(): another process or the kernel killed the script executor (signal 9)");
         assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &session).await.expect("a new executor starts"), json!("done"));
-        // The host drops a call before the call has finished. This must not affect the next call.
+        // Cancel a call by dropping it before it finishes. The next call must still work.
         let given_up = async {
             futures_lite::future::yield_now().await;
             Ok(json!("given up"))
@@ -148,7 +148,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
 
 #[test]
 fn the_executor_and_its_programs_end_with_their_parent() {
-    // This test starts itself again as the parent process that it will kill.
+    // This test runs a second copy of itself. That copy is the executor's parent process, which the test then kills.
     if std::env::var_os("SCRIPT_TEST_PARENT").is_some() {
         let source = "export async function bootstrap() { run('sleep', ['600']); console.log('started'); for (;;) {} }";
         let mut options = options(memory(&[("client.js", source)]));

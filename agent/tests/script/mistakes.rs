@@ -56,7 +56,7 @@ fn mistakes_are_named_with_file_and_line() {
         ),
         (
             "export async function bootstrap() {\n  await AwsProvider.init({ name: 'a', region: 'Frankfurt' });\n}",
-            "TypeError: the aws provider's `region` must be one like \"eu-central-1\", not \"Frankfurt\"\n    at ",
+            "TypeError: the aws provider's `region` must be a name like \"eu-central-1\", not \"Frankfurt\"\n    at ",
         ),
         (
             "export async function bootstrap() {\n  await AwsProvider.init({ name: 'a', region: 'eu-central-1', vpc: 'vpc-1' });\n}",

@@ -178,8 +178,7 @@ fn background_processes_of_a_program_end_with_it() {
     )]);
 }
 
-/// The daemon reads its signals from a file descriptor, and must block them for this purpose. Programs must not inherit the blocked
-/// signals.
+/// The daemon blocks signals so that it can read them from a file descriptor. Programs must not inherit this signal mask.
 #[test]
 fn a_program_gets_the_signals_that_this_process_blocks() {
     let _signals = syscall::signals(&[syscall::SIGTERM, syscall::SIGHUP]).expect("signals can be blocked");
@@ -190,7 +189,7 @@ fn a_program_gets_the_signals_that_this_process_blocks() {
 fn no_more_programs_run_at_once_than_allowed() {
     let limits = Limits { commands_max: 2, ..Limits::default() };
     let folder = tempfile::tempdir().expect("a temporary folder");
-    // Each program creates a file in this folder while it runs, and counts the files.
+    // Each program keeps a file in this folder while it runs, and counts the files there.
     let statements = format!(
         r#"const count = ': > "$0/$$"; ls "$0" | wc -l; rm "$0/$$"';
            const all = await Promise.all(Array.from({{ length: 12 }}, () => run("sh", ["-c", count, {:?}])));

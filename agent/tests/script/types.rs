@@ -7,7 +7,7 @@ use serde_json::Value;
 
 const TYPES: &str = include_str!("../../../docs/disco.d.ts");
 
-/// Names that exist only so that a script that uses them gets a clear error (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
+/// Names that exist only to give a clear error when a script uses them (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
 /// these names.
 const REFUSED: [&str; 2] = ["Cluster.link", "FileStorage"];
 
@@ -87,7 +87,7 @@ fn declared() -> BTreeSet<String> {
 fn the_types_declare_exactly_what_the_bindings_have() {
     let refused = |name: &String| !REFUSED.iter().any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')));
     let (bound, declared) = (bound(), declared());
-    assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "the types were read: {declared:?}");
+    assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "names are missing: {declared:?}");
     for name in REFUSED {
         assert!(bound.contains(name) && !declared.contains(name), "{name} exists only to be refused, so the types must not declare it");
     }

@@ -11,7 +11,7 @@ type Path = Vec<String>;
 /// Longest chain of re-exports that is followed.
 const EXPORTS_MAX: usize = 8;
 
-/// The words before the name of an item.
+/// The keywords that introduce an item's name.
 const ITEMS: [&str; 9] = ["const", "enum", "fn", "mod", "static", "struct", "trait", "type", "union"];
 
 /// The modules of one crate by their paths. The crate's root module has an empty path.
@@ -23,7 +23,7 @@ struct Module {
     /// The names of the module's items. The set also contains the names of methods. That is harmless, because a path in another module
     /// never begins with a method's name.
     items: BTreeSet<String>,
-    /// Maps each name that the module's `use` lines import to the imported path.
+    /// For each name that the module imports with `use`, the path that it refers to.
     imports: BTreeMap<String, Path>,
     /// The modules from which `use module::*` brings in all names.
     globs: BTreeSet<Path>,
@@ -36,7 +36,7 @@ struct Module {
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Modules {
-    /// `file` is the name below `src/`. `code` has no comments and no tests.
+    /// Adds a source file. `file` is its path relative to `src/`. `code` must contain no comments and no tests.
     pub fn add(&mut self, file: &str, code: &str) {
         let mut path: Path = file.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
         if path.last().is_some_and(|name| ["mod", "lib", "main"].contains(&name.as_str())) {
@@ -48,7 +48,7 @@ impl Modules {
         let mut before = "";
         while let Some((first, after)) = rest.split_first() {
             rest = after;
-            // `use<'a>` in a type names lifetimes.
+            // In a type, `use<'a>` lists lifetimes and is not an import.
             if *first == "use" && after.first() != Some(&"<") {
                 let mut found = Vec::new();
                 rest = read_tree(after, &[], &mut found);
@@ -63,7 +63,7 @@ impl Modules {
                     path.push((*name).to_owned());
                     rest = after;
                 }
-                // A single name is an item of this module, or a `use` line brings it in.
+                // Skip single names: they are either defined in this module or imported by a `use` line.
                 if path.len() > 1 {
                     module.uses.insert(path);
                 }
@@ -260,7 +260,7 @@ fn a_circle_is_found_however_it_is_written() {
     ];
     assert_eq!(circles(&files), [": clock/tick uses crate::net::Frame, net/wire uses crate::disk::File, disk uses crate::clock"]);
     assert_eq!(circles(&files[..4]), [""; 0]);
-    // A path in the code begins with an imported folder.
+    // A circle through a path in a function body. The path begins with the name of an imported folder.
     let files = [
         ("net/mod.rs", "mod api; mod wire;"),
         ("net/api.rs", "use super::wire;"),

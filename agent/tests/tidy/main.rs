@@ -1,7 +1,7 @@
 //! Checks this repository's coding rules, as far as a program can check them.
 //!
-//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the code map. Each test
-//! lists everything that breaks its rule, so that one run shows all violations.
+//! The rules cover imports between folders, `unsafe`, libraries, file lengths, file headers, and the code map. Each test lists everything
+//! that breaks its rule, so that one run shows all violations.
 
 mod circles;
 
@@ -50,7 +50,7 @@ fn without_comment(line: &str) -> &str {
     line.find("//").map_or(line, |at| &line[..at])
 }
 
-/// Leaves out string literals, because a string may contain a name from another format or protocol that equals a banned Rust name.
+/// Leaves out string literals, because a name in another format or protocol may happen to match a banned Rust name.
 fn without_texts(line: &str) -> String {
     line.split('"').step_by(2).collect::<Vec<_>>().join("\"\"")
 }
@@ -184,7 +184,7 @@ fn no_modules_import_each_other_in_a_circle() {
         crates.entry(format!("{package}/src/")).or_default().add(file, &code.join("\n"));
     }
     let circles = crates.iter().flat_map(|(name, modules)| modules.circles().into_iter().map(move |circle| format!("{name}{circle}")));
-    assert_none("modules import each other; move what both need below them", circles.collect());
+    assert_none("modules import each other; move the shared code into a module that both can import", circles.collect());
 }
 
 #[test]
@@ -258,7 +258,7 @@ fn there_are_no_todo_comments() {
             broken.extend(words.iter().filter(|word| line.contains(*word)).map(|word| format!("{}:{}: {word}", source.path, index + 1)));
         }
     }
-    assert_none("no stub, no ignored test", broken);
+    assert_none("stubs and ignored tests are not allowed", broken);
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn the_code_map_is_complete() {
         modules(&Path::new(ROOT).join(package).join("src"), &mut folders);
     }
     let missing: Vec<String> = folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
-    assert_none("the code map does not name", missing);
+    assert_none("folders missing from the code map", missing);
 }
 
 /// Folders below a package's `src/`, as the code map names them: `drivers/store/`.

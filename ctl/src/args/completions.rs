@@ -14,7 +14,7 @@ pub fn script(shell: Shell) -> String {
     }
 }
 
-/// For each beginning of a command, the words that may follow it: `"" -> init bootstrap …`, `"node" -> ls inspect rm`.
+/// Maps each command prefix to the words that may follow it: `"" -> init bootstrap …`, `"node" -> ls inspect rm`.
 fn next_words() -> BTreeMap<String, Vec<&'static str>> {
     let mut next: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for spec in table::commands() {
@@ -32,7 +32,7 @@ fn next_words() -> BTreeMap<String, Vec<&'static str>> {
 #[cfg(test)]
 pub const KINDS: [&str; 7] = ["services", "tasks", "nodes", "instances", "volumes", "images", "projects"];
 
-/// The kind of names that this operand takes, as `disco __names` lists them; `None`: `disco __names` cannot list them.
+/// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if it cannot list them.
 fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     match (spec.words, operand) {
         (_, "SERVICE" | "TARGET") => Some("services"),

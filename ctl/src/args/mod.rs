@@ -35,7 +35,7 @@ pub struct Invocation {
     pub command: Command,
 }
 
-/// Parses the arguments of the program, without its name.
+/// Parses the command-line arguments, which must not include the program's name.
 ///
 /// # Errors
 /// The message names the first word that is wrong or missing. If a valid word is similar to a wrong one, the hint suggests it.

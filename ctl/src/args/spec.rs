@@ -19,7 +19,7 @@ pub struct Spec<Command> {
 pub struct Operand {
     pub name: &'static str,
     pub required: bool,
-    /// The command takes all words that follow, even those that look like flags.
+    /// Whether this operand takes all remaining words, even those that look like flags.
     pub takes_rest: bool,
 }
 

@@ -15,9 +15,9 @@ pub struct Access {
     cluster: ClusterFile,
     /// Addresses of nodes, `host:port`.
     addresses: Vec<String>,
-    /// The ids of the managers. The folder sends requests to no other nodes.
+    /// The ids of the managers. The folder sends requests only to these nodes.
     managers: Vec<String>,
-    /// PEM, like the next two fields.
+    /// This field and the next two are in PEM format.
     ca: String,
     certificate: String,
     key: String,
@@ -63,7 +63,7 @@ impl Access {
     /// Writes the access to the `.disco/` of a folder.
     ///
     /// # Errors
-    /// The folder belongs to another cluster or has created this cluster itself, or a file cannot be written.
+    /// The folder belongs to another cluster, or it is the folder that created this cluster, or a file cannot be written.
     pub fn write(&self, context: &Context) -> Result<(), Failure> {
         let refused = Failure::negative(format!("cannot connect {}", context.folder.display()));
         if let Some(here) = context.cluster()?.filter(|here| here.id != self.cluster.id) {

@@ -1,4 +1,4 @@
-//! Sends an archive with an image to the cluster.
+//! Sends an image archive to the cluster.
 
 use super::client::{Client, mismatched};
 use crate::terminal::message::Failure;
@@ -18,7 +18,7 @@ use std::time::Duration;
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
-/// How many pieces of the archive may be read ahead while they wait to be sent to the cluster.
+/// How many pieces of the archive may be read ahead and queued for sending.
 const AHEAD: usize = 4;
 /// How often to show how much was sent.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
@@ -55,7 +55,7 @@ impl Archive {
     /// Waits for the first bytes of the archive, which `docker save` may take a long time to write. Returns `None` if the archive is empty.
     ///
     /// # Errors
-    /// As read(2).
+    /// The same errors as read(2).
     pub async fn of(mut from: File) -> io::Result<Option<Archive>> {
         let metadata = from.metadata()?;
         let begin = smol::unblock(move || {
@@ -105,7 +105,7 @@ impl Archive {
                             std::thread::spawn(move || archive.read(pieces, &done, &failed));
                         }
                     }
-                    Progress::Copied(percent) => meter.show(&format!("the other managers copy {name}: {percent} %")),
+                    Progress::Copied(percent) => meter.show(&format!("the other managers are copying {name}: {percent} %")),
                     Progress::Done(pushed) => return Ok(pushed),
                 },
                 Some(Ok(_)) => return Err(mismatched().failure(what)),

@@ -1,5 +1,5 @@
-//! The administrator's certificate of a folder. The folder's first certificate comes from a node's `control.sock`, or from `disco ca issue`
-//! in another folder. Later commands renew the certificate when this is due.
+//! Obtains and renews a folder's administrator certificate. The folder's first certificate comes from a node's `control.sock`, or from
+//! `disco ca issue` in another folder. Later commands renew the certificate when necessary.
 
 use crate::cluster::certificate::{authorities, trust, unusable};
 use crate::cluster::client::Client;
@@ -80,7 +80,7 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate if that is due. Renewal is due after half of the certificate's lifetime, or if the certificate was
+/// Renews this folder's certificate if renewal is due. Renewal is due after half of the certificate's lifetime, or if the certificate was
 /// issued before the cluster kept a list of administrators. Renewal is also due while a new CA replaces the old CA (`change`), and after
 /// that replacement. The folder trusts both CAs from the time the new CA starts signing until the cluster drops the old CA.
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
@@ -102,9 +102,10 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
     if is_old || is_behind { renew(context, client).await } else { Ok(()) }
 }
 
-/// Gets a new certificate for this folder from a manager that it trusts.
+/// Asks a trusted manager for a new certificate for this folder.
 ///
-/// # Errors The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.
+/// # Errors
+/// The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.
 pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure> {
     let before = context.identity()?;
     let (mut identity, _) = issue(context, client, &own_name()).await?;
@@ -124,8 +125,8 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
 
 /// Whether the certificate was issued before the cluster kept a list of administrators. The subject shows this: releases that keep the list
 /// use the key's id as the subject, and earlier releases use other subjects. A node of an earlier release would answer each renewal with
-/// another unlisted certificate. So this function returns false during a certificate's first hour, and `disco` does not renew with every
-/// command.
+/// another unlisted certificate. To keep `disco` from renewing with every command, this function returns false during a certificate's first
+/// hour.
 fn is_unlisted(own: &pki::Identity) -> bool {
     let of_its_key = pki::Subject::Admin(pki::admin_id(&own.public_key).to_string());
     own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS

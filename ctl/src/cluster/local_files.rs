@@ -1,8 +1,8 @@
 //! Sends the local files and folders that cluster.js mounts into containers: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! The cluster says which paths it wants. `disco` packs them once per command, and adds a list of their digests to the modules (cluster.js
-//! and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends only what the
-//! cluster lacks.
+//! The cluster says which paths it wants. `disco` packs them once per command, and sends a list of their digests along with the modules
+//! (cluster.js and its imports). With these digests, `disco plan` can report a changed file without sending it, and `disco apply` sends
+//! only what the cluster lacks.
 
 use super::archive::Archive;
 use super::client::Client;
@@ -117,8 +117,8 @@ fn is_named_like_a_file(path: &str) -> bool {
 fn missing(path: &str, written: bool) -> Failure {
     let failure = Failure::negative(format!("{path} does not exist, and cluster.js gives it to a container"));
     match written {
-        true => failure.hint(format!("write this file; if it is to be an empty folder: mkdir {path}")),
-        false => failure.hint("write this file or folder; its path begins at the folder of cluster.js"),
+        true => failure.hint(format!("create this file; if you meant an empty folder: mkdir {path}")),
+        false => failure.hint("create this file or folder; its path is relative to the folder of cluster.js"),
     }
 }
 

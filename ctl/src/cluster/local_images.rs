@@ -1,8 +1,8 @@
-//! Sends the images that come from files or folders in the project folder, which cluster.js names like this: `image: "./app.tar"` and
+//! Sends the images that come from files or folders in the project folder. cluster.js declares such an image with `image: "./app.tar"` or
 //! `build: "."`.
 //!
-//! Before `disco apply` sends the modules, it sends these images. Docker, Podman or Buildah on this machine builds the image of a folder.
-//! The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
+//! Before `disco apply` sends the modules, it sends these images. For a folder, the image is built on this machine with Docker, Podman or
+//! Buildah. The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
 
 use super::archive::Archive;
 use super::client::Client;
@@ -40,7 +40,7 @@ struct Sent {
 /// sent any.
 ///
 /// # Errors
-/// A file is missing, the image of a folder cannot be built, or the cluster does not take an image.
+/// A file is missing, an image cannot be built from its folder, or the cluster rejects an image.
 pub async fn send_changed(client: &mut Client, context: &Context, out: Out, project: &Project, names: &[String]) -> Result<bool, Failure> {
     if names.is_empty() {
         return Ok(false);

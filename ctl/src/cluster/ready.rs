@@ -92,7 +92,7 @@ fn rests(status: &v1::Status, node: &v1::Node) -> bool {
     status.instances.iter().any(|i| i.node == node.id && i.desired == "stopped")
 }
 
-/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose need not be ready.
+/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose do not have to be ready.
 pub fn is_whole(status: &v1::Status) -> bool {
     status.leader.is_some() && status.desired_nodes > 0 && Progress::of(status).all_ready(status.desired_nodes)
 }
@@ -177,7 +177,7 @@ mod tests {
         let mut status = crate::render::samples::status();
         status.instances.push(v1::Instance { id: "i-1".into(), state: "running".into(), desired: "running".into(), ..Default::default() });
         assert_eq!(Progress::of(&status), Progress { ready: 1, resting: 0, machines: 2, ending: 0, voters: 2 });
-        assert!(!Progress::of(&status).all_ready(1), "there is a surplus instance that the leader has not ended yet");
+        assert!(!Progress::of(&status).all_ready(1), "a surplus instance that still runs must delay readiness");
         status.instances[0].desired = "stopped".into();
         assert!(Progress::of(&status).all_ready(2));
         assert_eq!(Progress::of(&status).line(2), "1 of 2 nodes ready, 2 votes, 1 stopped on purpose");

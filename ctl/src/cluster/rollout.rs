@@ -34,7 +34,7 @@ pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
     known.unwrap_or_else(|| if project.is_first() { first() } else { v1::Project::default() })
 }
 
-/// Waits until the leader has run `configure` of the modules with this version.
+/// Waits until the leader has run the `configure` function from this version of the modules.
 ///
 /// # Errors
 /// The script failed and nothing was changed, other modules were applied in the meantime, or the leader did not run the script in time.
@@ -47,7 +47,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
         let script = script_of(status, project);
         if script.version != version {
             return Err(Failure::negative(what)
-                .because("another client applied other modules at the same time, and these are in force now")
+                .because("another client applied different modules at the same time, and those are now in effect")
                 .hint("run `disco plan` to see whether your modules differ from them"));
         }
         if script.applied == version {
@@ -64,7 +64,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
     }
 }
 
-/// Waits until each of these services runs as declared or cannot do so. Calls `tell` after each change. Returns the last status.
+/// Waits until each of these services either runs as declared or has failed to. Calls `tell` after each change. Returns the last status.
 ///
 /// # Errors
 /// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
@@ -129,8 +129,8 @@ fn unanswered(error: CallError) -> Failure {
 struct Reported {
     /// The last line about each service.
     lines: BTreeMap<String, String>,
-    /// The version of each service when the wait began. If the version changes later, another client or a rollback has replaced the awaited
-    /// version, and the wait for this service fails.
+    /// The version of each service when the wait began. If the version changes later, another client or a rollback has replaced the version
+    /// being waited for, and the wait for this service fails.
     versions: BTreeMap<String, u64>,
     moved: Option<Instant>,
 }

@@ -1,4 +1,4 @@
-//! Sets the secrets of Compose files: the private values that `compose/secrets.rs` has found.
+//! Stores the private values from Compose files as secrets in the cluster. `compose/secrets.rs` finds these values.
 
 use super::client::Client;
 use crate::folder::modules::Modules;

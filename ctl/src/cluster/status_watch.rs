@@ -13,7 +13,7 @@ use tonic::Streaming;
 /// If nothing changes, the caller gets the same status again after this time, so that it can check its own time limits.
 pub const QUIET: Duration = Duration::from_millis(250);
 /// After this time without a new status, an ordinary read finds out whether the cluster still answers. The stream alone cannot show this: a
-/// node that hangs or has lost the leader is as silent as a node without changes.
+/// node that hangs or has lost the leader sends nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
 /// `disco` polls the status at about this interval.

@@ -15,14 +15,14 @@ pub struct Watcher {
     stream: Option<Streaming<v1::ReadReply>>,
     /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
     answered: bool,
-    /// When a stream first ended or failed after the last answer.
+    /// The time at which a stream first ended or failed since the last answer.
     refused_since: Option<Instant>,
-    /// The reason that was last printed when no node answered. The watcher prints a reason only if it differs from this text.
+    /// The most recently printed reason why no node answers. It is kept so that the same reason is not printed twice in a row.
     told: String,
 }
 
 impl Watcher {
-    /// `stale`: the asked node answers from its own copy, which may be out of date.
+    /// If `stale` is true, the node answers from its own copy of the state, which may be out of date.
     pub fn new(stale: bool, query: read_request::Query) -> Watcher {
         Watcher { stale, query, stream: None, answered: false, refused_since: None, told: String::new() }
     }

@@ -16,7 +16,7 @@ use std::path::Path;
 /// The first line of the function that declares the services, as the example files write it.
 const CONFIGURE: &str = "export function configure(cluster) {\n";
 
-/// A Compose file, and how cluster.js gets its services.
+/// A Compose file, and the code that adds its services to cluster.js.
 struct Addition {
     stack: Stack,
     /// The name that cluster.js imports.
@@ -76,7 +76,7 @@ pub fn init(global: &Global, out: Out, provider: &str, file: &str, eject: bool) 
 }
 
 impl Addition {
-    /// `text`: the present cluster.js.
+    /// `text`: the current content of cluster.js.
     fn new(context: &Context, out: Out, file: &str, eject: bool, text: &str) -> Result<Addition, Failure> {
         let file = inside(context, file)?;
         let stack = modules::stack(context, &file)?;
@@ -139,7 +139,7 @@ fn inside(context: &Context, file: &str) -> Result<String, Failure> {
     let inside = found.strip_prefix(&context.folder).ok().and_then(Path::to_str);
     let inside = inside.ok_or_else(|| {
         let failure = cannot().because(format!("it is not in the project folder {}", context.folder.display()));
-        failure.hint("the files that it uses must be there, too: run this in the Compose file's folder, or name that folder with --dir")
+        failure.hint("it must be there, with the files it uses: run this in the Compose file's folder, or name that folder with --dir")
     })?;
     Ok(inside.to_owned())
 }

@@ -39,7 +39,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     if !keeps_list {
-        session.out.say("the cluster has no list of administrators before its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
+        session.out.say("the cluster has no list of administrators until its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
     } else if admins.unlisted_until_ms > now {
         let left = age(admins.unlisted_until_ms, now);
         session.out.say(format!(
@@ -83,8 +83,8 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     Ok(Exit::Done)
 }
 
-/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if the current folder uses that
-/// administrator's certificate.
+/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if the current folder uses the certificate
+/// that is being revoked.
 pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let shown = plain(&name);
     let what = format!("cannot revoke `{shown}`");

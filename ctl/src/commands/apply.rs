@@ -113,7 +113,7 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
     if reply.error.is_empty() {
         reply.changes.extend(provider::port_changes_or_warning(&session.context, session.out, reply.open_ports.as_ref()));
         session.out.say(match reply.changes.is_empty() {
-            true => "no declaration changes".to_owned(),
+            true => "the declarations stay the same".to_owned(),
             false => difference::lines(&reply.changes, Paint::stderr()).trim_end().to_owned(),
         });
     } else {

@@ -32,7 +32,7 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
             waits_for = Some(due.repository);
             if let Some(away) = status.nodes.iter().find(|node| node.id == due.node && !is_alive(node)) {
                 return Err(Failure::negative(what)
-                    .because(format!("{}, which gets the copy, is {}", away.name, away.state))
+                    .because(format!("the target node {} is {}", away.name, away.state))
                     .hint("try again: another node gets it"));
             }
             if let Some(away) = status.nodes.iter().find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node)) {
@@ -65,7 +65,7 @@ pub struct Target<'a> {
     pub yes: bool,
 }
 
-/// Makes a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
+/// Creates a volume from a copy. Unless `target` gives a different name, the new volume replaces the existing one.
 pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot restore volume `{}` from a copy", volume.name);
     let is_alive = |id: &str| status.nodes.iter().any(|node| node.id == id && self::is_alive(node));
@@ -99,7 +99,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     };
     let old = age(now_ms(), copy.at_ms);
     if name == volume.name {
-        let lost = format!("What was written to {name} since then is not in it, but stays on {}", name_of(&volume.node, &status.nodes));
+        let lost = format!("It lacks later writes to {name}, which stay on {}", name_of(&volume.node, &status.nodes));
         let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));

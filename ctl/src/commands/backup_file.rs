@@ -1,6 +1,7 @@
 //! `disco backup FILE`: writes an encrypted backup of the cluster's state. `disco restore` reads such a file with [`read`].
 //!
-//! Only this process derives a key from the passphrase. The cluster stores that key as a secret, and encrypts all later backups with it.
+//! The passphrase never leaves this process, which derives a key from it. The cluster stores that key as a secret, and encrypts all later
+//! backups with it.
 
 use super::{secret, session::ClusterSession};
 use crate::folder::context::replace_file;
@@ -52,7 +53,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     }
     // Decrypt and parse the new backup first, so that an unusable backup never replaces an earlier file.
     let content =
-        key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or another person has set another passphrase"))?;
+        key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or someone else has changed the passphrase"))?;
     let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
     replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
 
@@ -123,10 +124,10 @@ pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
     format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
 }
 
-/// Names the volumes whose data a restore cannot bring back.
+/// Warns about volumes whose data cannot be restored.
 pub(super) fn warn(out: Out, backup: &ClusterBackup) {
     let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
-        out.say(format!("warning: a restore lacks the data of these volumes, which have no copy in a bucket: {}", plain(&names)));
+        out.say(format!("warning: these volumes have no copy in a bucket, so their data cannot be restored: {}", plain(&names)));
     }
 }

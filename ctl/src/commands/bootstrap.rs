@@ -53,7 +53,7 @@ pub(super) async fn show(mut project: Project) -> Result<Exit, Failure> {
     Ok(Exit::Done)
 }
 
-/// Reads all scripts and calls `init()` of client.js before anything is created, so that a mistake in them changes nothing.
+/// Reads all scripts and calls `init()` in client.js before anything is created, so that a faulty script changes nothing.
 async fn work(context: &Context, ops: &Ops, loads: bool) -> Result<(), Failure> {
     let modules = if loads && Modules::are_there(context) { Some(Modules::collect(context)?) } else { None };
     if let Some(modules) = &modules {

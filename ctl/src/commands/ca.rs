@@ -130,7 +130,7 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
     }
 }
 
-/// Gets a certificate for this folder from the newest CA that is already issuing certificates.
+/// Gets a new certificate for this folder. It comes from the newest CA that has started issuing certificates.
 async fn certify(session: &mut ClusterSession, spawner: &Spawner) -> Result<(), Failure> {
     if session.context.socket.is_some() {
         return Ok(());

@@ -15,7 +15,7 @@ use proto::Spawner;
 use std::io::Read as _;
 use std::path::Path;
 
-/// Maximum size of the line. A valid line has only about 2,000 bytes.
+/// Maximum size of the line. A valid line is only about 2,000 bytes long.
 const LINE_BYTES_MAX: u64 = 64 * 1024;
 
 /// `file`: the file that contains the line; `-`: standard input.
@@ -37,8 +37,8 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str) -> Re
     Ok(Exit::Done)
 }
 
-/// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows. `deploy`: the only project that the
-/// certificate's holder may apply; `None`: an administrator's certificate.
+/// Prints a line with a new key and its certificate. `name`: the name that `disco ca ls` shows. If `deploy` is set, the certificate only
+/// allows applying that project. Otherwise it is an administrator's certificate.
 pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Option<String>) -> Result<Exit, Failure> {
     let unnamed = |text: &str| Failure::error(format!("`{}` is not a valid project name", plain(text)));
     let deploy = deploy.map(|text| Project::parse(&text).ok_or_else(|| unnamed(&text))).transpose()?;
@@ -47,8 +47,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
     let key = pki::new_key();
     let csr = pki::new_csr(&key).map_err(|e| broken(&e))?;
     let reply = session.client.issue_admin(csr, &name, deploy.as_ref()).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
-    // An older release does not know certificates for one project, and signs an administrator's certificate instead. So check what the node
-    // signed.
+    // An older release does not support single-project certificates, and signs an administrator's certificate instead. So check what the
+    // node signed.
     let signed = pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let is_asked_for = match (&deploy, &signed.subject) {
         (Some(project), pki::Subject::Deploy(_, of)) => project == of,

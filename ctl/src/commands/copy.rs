@@ -15,8 +15,8 @@ use std::process::{Child, Command, Stdio};
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 4;
 
-/// Unpacks standard input to the path `$1`. If `$1` is a folder, the result goes into this folder. Otherwise `$1` becomes the name of the
-/// result. `$2`: the name in the archive.
+/// Extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder. Otherwise it is saved
+/// under the name `$1`.
 ///
 /// The script first unpacks the archive into an empty folder, because a hostile sender could add files that were not requested.
 const UNPACK: &str = r#"set -eu
@@ -130,7 +130,7 @@ fn end(local: &mut Child) -> Result<(), String> {
     }
 }
 
-/// Receives the output of the program that `disco` started in the task's environment, until the program has ended.
+/// Receives output from the program in the task's environment until that program exits.
 async fn receive(mut outputs: tonic::Streaming<v1::ExecOutput>, mut local: Option<&mut Child>) -> Result<(), String> {
     while let Some(v1::ExecOutput { output: Some(output) }) = outputs.message().await.map_err(|status| status.message().to_owned())? {
         match output {

@@ -26,7 +26,8 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
 /// Converts the text that the leader prints to a JSON value. If JSON cannot express the value (a function, for example), the text is
 /// returned as a string.
 ///
-/// # Errors The value is so long that the leader has truncated it.
+/// # Errors
+/// The value is so long that the leader has truncated it.
 pub fn to_json(printed: String) -> Result<Value, Failure> {
     match serde_json::from_str(&printed) {
         Ok(value) => Ok(value),
@@ -68,6 +69,6 @@ mod tests {
             assert_eq!(to_json(printed.into()), Ok(expected), "{printed}");
         }
         let cut = format!("\"{}…", "x".repeat(SCRIPT_PRINTED_BYTES_MAX));
-        assert!(to_json(cut).is_err(), "half a value must not look like a whole one");
+        assert!(to_json(cut).is_err(), "a truncated value must not pass as a complete one");
     }
 }

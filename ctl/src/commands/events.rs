@@ -29,16 +29,16 @@ pub async fn run(mut session: ClusterSession, all: bool, follow: bool, stale: bo
     loop {
         let answer = watcher.next(&mut session.client, session.out).await.map_err(|e| e.failure(CANNOT))?;
         let many = print(&session, project.as_ref(), answer, &mut last)?;
-        // Each answer contains all events after the event id in the request, up to `PAGE` events. So renew the request with a later id
-        // before the answers reach this limit.
+        // Each answer contains the events that follow the id in the request, but at most `PAGE` of them. So renew the request with a later
+        // id before the answers reach this limit.
         if many >= PAGE as usize / 2 {
             watcher.ask(question(last));
         }
     }
 }
 
-/// Prints the events after `last` that concern `project` or the whole cluster. If `project` is `None`, prints the events of all projects.
-/// Returns how many events the answer had.
+/// Prints the events that are newer than `last` and concern `project` or the whole cluster. If `project` is `None`, prints the events of
+/// all projects. Returns how many events the answer had.
 fn print(session: &ClusterSession, project: Option<&Project>, answer: read_reply::Result, last: &mut u64) -> Result<usize, Failure> {
     let read_reply::Result::Events(v1::Events { events }) = answer else { return Err(mismatched().failure(CANNOT)) };
     let is_meant = |event: &v1::Event| match (project, event::project_of(&event.name, &event.subject)) {

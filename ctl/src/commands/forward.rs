@@ -96,7 +96,7 @@ impl Forward {
         let send = async {
             let mut data = vec![0; PIECE];
             // A message without data tells the task that the local program has finished sending. The channel stays open until the task has
-            // sent everything, too.
+            // finished sending, too.
             while let Ok(bytes) = reader.read(&mut data).await {
                 let piece = v1::TunnelPiece { data: data[..bytes].to_vec(), ..Default::default() };
                 if to.send(piece).await.is_err() || bytes == 0 {

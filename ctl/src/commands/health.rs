@@ -1,5 +1,5 @@
 //! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name asks about the whole cluster. A check
-//! with any other name asks about the cluster's service of that name.
+//! with any other name asks about the service that has this name.
 
 use super::session::ClusterSession;
 use super::status::healthy;

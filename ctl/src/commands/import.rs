@@ -1,4 +1,4 @@
-//! `disco volume import NAME FROM`: fills a new volume with a folder of this machine, or with a Docker volume.
+//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a Docker volume.
 //!
 //! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the node each keep only a few chunks in
 //! memory.
@@ -20,9 +20,9 @@ use std::time::Duration;
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
-/// How many messages may wait.
+/// How many messages may be queued.
 const AHEAD: usize = 4;
-/// How often to show how much was sent.
+/// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 /// The prefix of `from` that marks a Docker volume.
 const DOCKER: &str = "docker:";
@@ -40,7 +40,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
     let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
     let (work, hint) = match replace {
         true => ("replace", "the volume changes only when all data has arrived; try again"),
-        false => ("fill", "nothing of the volume is left; import it again"),
+        false => ("fill", "no partial volume was kept; run the import again"),
     };
     let ask = v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), size: None };
     let (pieces, sent) = async_channel::bounded(AHEAD);

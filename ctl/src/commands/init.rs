@@ -1,5 +1,5 @@
-//! `disco init`: writes the files of a new project folder. The files are copies of the examples in `scripts/examples/`, which the tests
-//! run.
+//! `disco init`: writes the files of a new project folder. The files are copies of the examples in `scripts/examples/`. The tests run those
+//! examples.
 
 use crate::args::Global;
 use crate::folder::context::Context;
@@ -30,7 +30,7 @@ const HOSTS: Files = &[
     ("cluster.js", include_str!("../../../scripts/examples/hosts/cluster.js")),
     ("hosts.js", include_str!("../../../scripts/examples/hosts/hosts.js")),
 ];
-/// The cluster.js for another project of an existing cluster. The project's name replaces `PROJECT_NAME` in this text.
+/// The cluster.js for an additional project in an existing cluster. The project's name replaces `PROJECT_NAME` in this text.
 const PROJECT: &str = include_str!("../../../scripts/examples/project/cluster.js");
 const PROJECT_NAME: &str = "\"blog\"";
 /// The files that `disco init` writes for every provider.
@@ -106,7 +106,8 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
 
 /// Writes the files of a new project folder.
 ///
-/// # Errors One of the files exists already. Then the folder stays as it is.
+/// # Errors
+/// One of the files exists already. Then the folder stays as it is.
 pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
     let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     if let Some(folder) = &global.dir {
@@ -152,7 +153,7 @@ mod tests {
             let mode = fs::metadata(dir.path().join("image").join(secret)).unwrap().permissions().mode();
             assert_eq!(mode & 0o077, 0, "{secret}");
         }
-        assert!(image(&global, out).is_err(), "it overwrites nothing");
+        assert!(image(&global, out).is_err(), "a second call must not overwrite the files");
     }
 
     #[test]

@@ -83,7 +83,7 @@ fn ports(link: &v1::LinkUsage) -> String {
     if link.ports.is_empty() { "none".into() } else { link.ports.iter().map(u32::to_string).collect::<Vec<_>>().join(", ") }
 }
 
-/// Returns one sentence about the tasks of the link's target, and one about the last failure.
+/// Describes the state of the target service's tasks, and the link's last failure.
 fn reason(node: &str, link: &v1::LinkUsage) -> String {
     let target = &link.target;
     let now = match (link.tasks, link.ports.is_empty()) {

@@ -1,9 +1,9 @@
 //! `disco logs SERVICE`: prints what the service's tasks write on all nodes, in chronological order. With `--requests`, it prints the
-//! requests of the service's visitors.
+//! requests that visitors send to the service.
 //!
-//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command continues after any node fails. The command
-//! then requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each
-//! line with its position in the task's log.
+//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running if any node fails. It then
+//! requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each line
+//! with its position in the task's log.
 
 use super::{service, session::ClusterSession};
 use crate::args::table::Logs;
@@ -122,7 +122,7 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
         match lines.message().await {
             Ok(None) => return Ok(()),
             Ok(Some(line)) => {
-                // A line without a task is the cluster's message that it cannot read a node's log.
+                // The cluster sends a line without a task to report that it cannot read a node's log.
                 if line.task.is_empty() {
                     printer.warn_missing(session, &line);
                     if request.follow {

@@ -1,4 +1,4 @@
-//! The commands of `disco`, one file for each. `session.rs` has what they share.
+//! The commands of `disco`, one file for each. Shared code is in `session.rs`.
 
 pub mod add;
 pub mod admins;

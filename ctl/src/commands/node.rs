@@ -81,18 +81,18 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let is_there = |node: &v1::Node| ["ready", "draining"].contains(&node.state.as_str());
     let is_away = !is_there(node);
     if let Some((volume, copies)) = volumes::on(&status, &node.id).filter(|_| is_away).find_map(|v| Some((v, volumes::newest(v)?))) {
-        let because = format!("volume {} can go on with its copy on {}", volume.name, volumes::keeper_of(copies, &status));
+        let because = format!("volume {} can be restored from its copy on {}", volume.name, volumes::keeper_of(copies, &status));
         let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // Refuse the removal if this node has the newest copy of a volume whose own node is lost. The cluster makes the same check, but that
-    // would be too late: by then, the code below would have deleted this node's volumes.
+    // Refuse the removal if this node holds the newest copy of a volume that was on a lost node. The cluster makes the same check, but too
+    // late: by then, the code below would have deleted this node's volumes.
     let is_lost =
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
     if let Some(volume) = status.volumes.iter().find(needs_node) {
         let because = format!("it has the newest copy of volume {}, whose node is lost", volume.name);
-        let hint = format!("`disco volume restore {0}` goes on with it, and `disco volume rm {0}` gives up the volume", volume.name);
+        let hint = format!("`disco volume restore {0}` restores that copy, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();

@@ -17,8 +17,7 @@ use agent::model::project::Project;
 use proto::Spawner;
 use proto::v1;
 
-/// In a plan, this sign marks a change that `disco apply` does not make, but that will happen later, such as a change of a service's Unix
-/// user.
+/// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";
 
 /// Shows what `disco apply` would change or, before there is a cluster, what `disco bootstrap` would create.
@@ -40,7 +39,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     }
     let v1::PlanReply { changes: all, local_images, open_ports, .. } = reply;
     if !local_images.is_empty() {
-        session.out.say(format!("not compared: {}; `disco apply` first makes new images of them", local_images.join(", ")));
+        session.out.say(format!("not compared: {}; `disco apply` first creates new images from them", local_images.join(", ")));
     }
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));

@@ -3,9 +3,9 @@
 //! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log (the
 //! survivor) continues alone.
 //!
-//! Managers that do not answer may still run. If they formed a majority again later, there would be two clusters. So the provider must
-//! confirm that the instances of these managers are terminated, and also show that the survivor's instance runs. If the provider cannot
-//! confirm both, the user must confirm that those managers are gone, by typing the cluster's name.
+//! Managers that do not answer may still be running. If they formed a majority again later, there would be two clusters. So the provider
+//! must confirm two things: their instances are terminated, and the survivor's instance is running. If it cannot confirm both, the user
+//! must type the cluster's name to confirm that those managers are gone.
 
 use super::session::ClusterSession;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -136,8 +136,8 @@ async fn confirmed_by_provider(
     let Some((cluster, id)) = session.context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else { return Ok(None) };
     let provider = machines_of(&session.context, id, &cluster)?;
     let seen = provider.describe().map_err(|e| Failure::error(WHAT).caused_by(&e))?;
-    // The provider must show the survivor's own instance, too: with another account's credentials, the provider shows no instances, even if
-    // all of them run.
+    // The provider must show the survivor's own instance, too: with another account's credentials, it shows no instances, even if they are
+    // all running.
     let status = client.status(true).await.ok();
     let own_instance = status.and_then(|status| status.nodes.into_iter().find(|node| node.id == survivor)?.instance);
     let gone = own_instance.is_some_and(|own_instance| are_gone(&seen, &own_instance, lost));

@@ -1,4 +1,4 @@
-//! `disco restore FILE`: makes a new cluster as `disco bootstrap` does, with the content of a backup and the newest copies of its volumes.
+//! `disco restore FILE`: creates a new cluster like `disco bootstrap`, and fills it from a backup and the newest copies of the volumes.
 //!
 //! Each step can be repeated, so the same command continues after an interruption.
 
@@ -94,7 +94,8 @@ fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.given_up_volumes.iter().filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
 }
 
-/// Lets the cluster fill each volume from its newest copy, and waits until each transfer has finished or failed. Returns the last status.
+/// Tells the cluster to fill each volume from its newest copy, and waits until each transfer has finished or failed. Returns the last
+/// status.
 async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {

@@ -1,4 +1,4 @@
-//! A command's access to the cluster, and what all commands do with an answer.
+//! A command's connection to the cluster, and the handling of answers that all commands share.
 
 use crate::args::Global;
 use crate::cluster::client::{CallError, Client, Roster};
@@ -47,9 +47,9 @@ impl ClusterSession {
         Ok((status, self.client.usage().await?))
     }
 
-    /// Stores what later commands need from this status, and renews this folder's certificate if that is due. Commands must call this
-    /// function, or the folder loses its access when the certificate expires. An error here is only a warning, because the command's own
-    /// request has already succeeded.
+    /// Saves the parts of this status that later commands need, and renews this folder's certificate if that is due. Commands must call
+    /// this function, or the folder loses its access when the certificate expires. An error here is only a warning, because the command's
+    /// own request has already succeeded.
     pub async fn remember(&mut self, status: &v1::Status) {
         if self.context.socket.is_some() {
             return;
@@ -67,7 +67,7 @@ impl ClusterSession {
         }
     }
 
-    /// Stores the digest of the modules that this folder sent last. Best effort: an error here is only a warning.
+    /// Stores the digest of the modules that this folder has most recently sent. Best effort: an error here is only a warning.
     pub fn note_pushed(&self, modules: &Modules) {
         if self.context.socket.is_none()
             && let Err(failure) = self.context.write_pushed(&modules.digest())

@@ -25,7 +25,7 @@ use std::sync::{
 use std::time::Duration;
 
 const CANNOT: &str = "cannot show the status";
-/// The interval at which the command redraws a terminal even without changes, because the screen shows ages.
+/// How often to redraw the terminal if nothing changes. This keeps the elapsed times on the screen up to date.
 const REDRAW: Duration = Duration::from_secs(1);
 /// How often to read the request counts of the public services.
 const MEASURE: Duration = Duration::from_secs(2);
@@ -104,7 +104,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
     futures_lite::future::or(showing, measuring).await
 }
 
-/// How many requests the public services got in the last seconds.
+/// How many requests the public services received in the last few seconds.
 #[derive(Default)]
 struct Visitors {
     /// There are public services.

@@ -18,15 +18,15 @@ const EVERY: Duration = Duration::from_secs(2);
 /// The values of the usage counters at one point in time.
 pub(super) struct Times {
     at: Instant,
-    /// Processor time in microseconds: of nodes by their id, and of tasks by their name.
+    /// Processor time in microseconds, keyed by node id or task name.
     busy_us: BTreeMap<String, u64>,
     requests: Counts,
 }
 
 impl Times {
     pub(super) fn of(reply: &v1::UsageReply) -> Times {
-        // Leave out nodes that do not answer now. Their counters would be stored as 0. When such a node answers again, its total processor
-        // time would then seem to belong to a single interval.
+        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
+        // total processor time would be attributed to a single interval.
         let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
         let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
         Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }

@@ -85,7 +85,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-/// Shows the password of each repository with copies of the volume.
+/// Shows the password for each repository that holds copies of the volume.
 async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the copies of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -126,7 +126,7 @@ async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::V
     let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), ..Default::default() };
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
-    let failed = "its node does not say how much data it has";
+    let failed = "its node does not report the size of the data";
     let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(failed))?;
     match replies.message().await {
         Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) })) => Ok(data),
@@ -219,7 +219,7 @@ async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<
     import::run(session, name, from, to.or(own), present.is_some()).await
 }
 
-/// Lets the cluster move a volume, and waits for the result.
+/// Tells the cluster to move a volume, and waits for the result.
 async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot move volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -260,8 +260,8 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
     }
 }
 
-/// Finds a volume by the short name that this project uses for it, or by its full name. Never returns a volume of another project that has
-/// the same short name, because the command would then delete the wrong data. For a bind-mounted folder, the name is its absolute path.
+/// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
+/// volume, because the command would then delete the wrong data. For a bind-mounted folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
     volumes.iter().find(|volume| volume.name == full)
@@ -275,7 +275,7 @@ fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -
     };
     let full = project.full_name(name);
     let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // The data that a move or a replacement left behind is outdated, so it can be selected only by its number.
+    // Data left behind by a move or a replacement is outdated, so it can be selected only by its number.
     let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number);
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }

@@ -12,7 +12,8 @@ pub struct Line {
     pub value: Option<String>,
 }
 
-/// # Errors A line is neither a variable nor a comment, or its value is wrong. The error message begins with the number of the line.
+/// # Errors
+/// A line is neither a variable nor a comment, or its value is wrong. The error message begins with the number of the line.
 pub fn parse(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Line>, String> {
     let mut lines: Vec<Line> = Vec::new();
     let mut rest = text.trim_start_matches('\u{feff}');
@@ -75,7 +76,7 @@ fn value_at_start(text: &str) -> Result<(String, bool, &str), String> {
             let (line, after) = rest.split_at(after_line(rest));
             let line = line.trim();
             if !line.is_empty() && !line.starts_with('#') {
-                return Err(format!("after the closing quote, there is still `{}`", line.chars().take(40).collect::<String>()));
+                return Err(format!("unexpected `{}` after the closing quote", line.chars().take(40).collect::<String>()));
             }
             return Ok((value, quote == '\'', after));
         }
@@ -139,7 +140,7 @@ mod tests {
             ("A=1\n\nB C=2", "3: `B C` is not a valid name for a variable"),
             ("=1", "1: `` is not a valid name for a variable"),
             ("A='x", "1: the quote ' is not closed"),
-            ("A=1\nB='x' y", "2: after the closing quote, there is still `y`"),
+            ("A=1\nB='x' y", "2: unexpected `y` after the closing quote"),
             ("A=${B", "1: `${B` has no closing `}`"),
             ("A=${B:?set it}", "1: the variable B is required: set it"),
         ] {

@@ -18,7 +18,7 @@ impl Node {
     pub fn text(&self) -> Result<&Text, String> {
         match &self.value {
             Value::Text(text) => Ok(text),
-            _ => Err(self.place.error("this must be a text")),
+            _ => Err(self.place.error("this must be a string")),
         }
     }
 
@@ -32,7 +32,7 @@ impl Node {
             Value::List(items) => items.iter().map(|item| Ok((&item.place, item.text()?))).collect(),
             Value::Text(text) => Ok(vec![(&self.place, text)]),
             Value::Null => Ok(Vec::new()),
-            Value::Map(_) => Err(self.place.error("this must be a list of texts")),
+            Value::Map(_) => Err(self.place.error("this must be a list of strings")),
         }
     }
 
@@ -83,7 +83,7 @@ impl Node {
                 };
                 items.iter().map(pair).collect()
             }
-            Value::Text(_) => Err(self.place.error("this must be a map, or a list of texts like `NAME=VALUE`")),
+            Value::Text(_) => Err(self.place.error("this must be a map, or a list of strings like `NAME=VALUE`")),
         }
     }
 
@@ -98,19 +98,19 @@ impl Node {
 
     pub fn number<T: std::str::FromStr>(&self) -> Result<T, String> {
         let text = self.string()?;
-        text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is no number that is allowed here")))
+        text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is not a valid number for this field")))
     }
 
     /// A duration like `1m30s`, in milliseconds.
     pub fn duration_ms(&self) -> Result<u64, String> {
         let text = self.string()?;
-        duration_ms(&text).ok_or_else(|| self.place.error(format!("`{text}` is no duration like `30s` or `1m30s`")))
+        duration_ms(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a duration like `30s` or `1m30s`")))
     }
 
     /// A size like `64m`, in bytes.
     pub fn size(&self) -> Result<u64, String> {
         let text = self.string()?;
-        size(&text).ok_or_else(|| self.place.error(format!("`{text}` is no size like `64m` or `1gb`")))
+        size(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
     /// A command line: a list of words, or a text that is split as a shell does it.

@@ -4,10 +4,10 @@
 use super::service::{Member, Network};
 use std::collections::BTreeMap;
 
-/// Maps each host name that a service can use to the service that the name refers to.
+/// The host names that one service can use. Maps each name to the service that it refers to.
 pub type Links = BTreeMap<String, String>;
 
-/// Maps each network that other stacks can join to its services, and each of these services to its host names in that network.
+/// The networks that other stacks can join. Maps network name to service name to the service's host names in that network.
 pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
 /// The links of each service. `members`: the services' names inside the stack, and their networks.

@@ -47,8 +47,8 @@ pub fn plain_path(path: &Path) -> PathBuf {
 }
 
 impl Loader<'_> {
-    /// The content of the file, its override files and its included files. Each service includes the fields of the services that it
-    /// extends. `path` must be absolute.
+    /// Returns the merged content of the file, its override files and its included files. Each service inherits the fields of the services
+    /// that it extends. `path` must be absolute.
     ///
     /// # Errors
     /// A file is missing or wrong. The message names file and line.
@@ -80,7 +80,7 @@ impl Loader<'_> {
         Ok(variables.or(lines.into_iter().filter_map(|line| Some((line.name, line.value?))).collect::<BTreeMap<_, _>>()))
     }
 
-    /// How messages show a path.
+    /// Formats a path for use in messages.
     pub fn name_of(&self, path: &Path) -> String {
         path.strip_prefix(self.project).unwrap_or(path).display().to_string()
     }
@@ -103,7 +103,7 @@ impl Loader<'_> {
     fn complete(&self, mut top: Map, variables: &Variables, depth: usize) -> Result<Map, String> {
         for item in top.take("include").map_or(Ok(Vec::new()), |entry| items(entry.value))? {
             if depth > DEPTH_MAX {
-                return Err(item.place.error(format!("more than {DEPTH_MAX} files include each other")));
+                return Err(item.place.error(format!("`include` is nested more than {DEPTH_MAX} levels deep")));
             }
             for section in self.included(&item, variables, depth)?.0 {
                 self.add_section(&mut top, section)?;
@@ -161,7 +161,7 @@ impl Loader<'_> {
         for item in more.0 {
             match own.0.iter().find(|known| known.name == item.name) {
                 Some(known) if section.name == "services" => {
-                    return Err(item.place.error(format!("the included service `{}` is there already: {}", item.name, known.place)));
+                    return Err(item.place.error(format!("the included service `{}` is already defined at {}", item.name, known.place)));
                 }
                 Some(_) => {}
                 None => own.0.push(item),
@@ -175,7 +175,7 @@ impl Loader<'_> {
         let Some(Entry { value: extends, .. }) = service.take("extends") else { return Ok(service) };
         let place = &extends.place;
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("more than {DEPTH_MAX} services extend each other")));
+            return Err(place.error(format!("`extends` is nested more than {DEPTH_MAX} levels deep")));
         }
         let text = |map: &Map, name: &str| match map.get(name).map(|node| &node.value) {
             Some(Value::Text(text)) => Some(text.text.clone()),

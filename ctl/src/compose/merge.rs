@@ -1,12 +1,13 @@
 //! Merges one part of a Compose file into another: an override file into the main file, and a service into the base service that it
 //! `extends`.
 //!
-//! Maps merge by name and lists are joined. One part may have the short form of a field and the other the long form, so the short form is
-//! converted first. If two list entries mount something at the same path in the container, the later entry replaces the earlier one.
+//! Maps are merged by key, and lists are concatenated. One part may have the short form of a field and the other the long form, so the
+//! short form is converted first. If two list entries mount something at the same path in the container, the later entry replaces the
+//! earlier one.
 
 use super::yaml::{Entry, Map, Node, Place, Tag, Value};
 
-/// The sections of a file whose entries have names that people choose.
+/// The top-level sections in which the user chooses the names of the entries.
 const SECTIONS: [&str; 5] = ["services", "volumes", "networks", "secrets", "configs"];
 
 /// Merges a whole file into another one.
@@ -86,7 +87,7 @@ fn target_of(name: &str, node: &Node) -> Option<String> {
     }
 }
 
-/// The long form of a field that has two forms.
+/// Converts a field that has both a short and a long form to the long form.
 fn long_form(name: &str, node: Node) -> Node {
     let Node { place, value, tag } = node;
     let entry = |name: &str, value: Value, place: Place| Entry {

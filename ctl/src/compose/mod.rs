@@ -35,7 +35,7 @@ pub struct Stack {
     pub name: String,
     /// The path inside the project folder.
     pub file: String,
-    /// Each service's name in the project, and its declaration as `cluster.service` takes it.
+    /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
     /// The networks that other stacks can join.
     pub networks: links::SharedNetworks,
@@ -59,8 +59,8 @@ pub fn is_compose(name: &str) -> bool {
     [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
 }
 
-/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the variables
-/// of `disco` itself. `read` reads a text file.
+/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the
+/// environment variables of the `disco` process. `read` reads a text file.
 ///
 /// # Errors
 /// The file is wrong, or needs something that Disco does not have. The message names file and line.
@@ -72,7 +72,7 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     let fallback = if is_default(&path) { folder.file_name() } else { path.file_stem() };
     let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
     let variables = loader.with_env(&Variables::default().or(environment), &folder.join(".env"))?;
-    // Compose sets this variable, and files use it for names.
+    // Compose sets this variable, and Compose files use it to build names.
     let variables = variables.or([("COMPOSE_PROJECT_NAME".to_owned(), fallback.clone())].into());
     let top = loader.stack(&path, &variables)?;
     let name = match top.get("name") {

@@ -19,7 +19,7 @@ pub fn module(stack: &Stack) -> String {
     format!("// Made by `disco` from {}.\nexport default {};\n", stack.file, object(&value, 0, 0))
 }
 
-/// The declarations of all services, as lines of `configure(cluster)`.
+/// The declarations of all services, as lines for the body of `configure(cluster)`.
 pub fn declarations(stack: &Stack) -> String {
     let mut text = String::new();
     for (name, options) in &stack.services {
@@ -29,7 +29,7 @@ pub fn declarations(stack: &Stack) -> String {
     text
 }
 
-/// Formats a value on one line if it fits, otherwise with one entry per line. `used`: how many other characters the line has.
+/// Formats a value on one line if it fits, otherwise with one entry per line. `used`: how many characters of the line are already taken.
 fn object(value: &Value, indent: usize, used: usize) -> String {
     let line = one_line(value);
     if used.max(indent) + line.len() <= WIDTH {

@@ -71,7 +71,7 @@ struct Expansion<'a> {
 impl Expansion<'_> {
     fn pieces(&mut self, text: &str, into: &mut Text, depth: usize) -> Result<(), String> {
         if depth > DEPTH_MAX {
-            return Err(format!("more than {DEPTH_MAX} defaults contain each other"));
+            return Err(format!("defaults are nested more than {DEPTH_MAX} levels deep"));
         }
         let mut rest = text;
         while let Some(at) = rest.find('$') {
@@ -88,7 +88,7 @@ impl Expansion<'_> {
                 let name = name_at_start(after);
                 if name.is_empty() {
                     return Err(format!(
-                        "`${}` is no variable; write `$$` for a dollar sign",
+                        "`${}` is not a variable; write `$$` for a dollar sign",
                         after.chars().next().map_or(String::new(), String::from)
                     ));
                 }
@@ -120,7 +120,7 @@ impl Expansion<'_> {
         }
         let operator = [":-", ":?", ":+", "-", "?", "+"].into_iter().find(|operator| rest.starts_with(operator));
         let Some(operator) = operator else {
-            return Err(format!("`${{{inside}}}` is no variable: after the name comes one of :- - :? ? :+ +"));
+            return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by one of :- - :? ? :+ +"));
         };
         let argument = &rest[operator.len()..];
         let value = (self.value_of)(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));

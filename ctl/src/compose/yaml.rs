@@ -108,7 +108,7 @@ impl Text {
         self.private.iter().find(|part| part.bytes.contains(&at)).map(|part| part.variable.as_str())
     }
 
-    /// The text from this byte on.
+    /// The rest of the text, starting at byte offset `at`.
     pub fn after(&self, at: usize) -> Text {
         let mut rest = Text::default();
         for (index, c) in self.text[at..].char_indices() {
@@ -190,7 +190,7 @@ pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: Rc<File>,
-    /// Maps the parser's number for each anchor to the anchor's value.
+    /// The value of each anchor, keyed by the parser's anchor id.
     anchors: BTreeMap<usize, Node>,
     nodes: usize,
 }
@@ -208,7 +208,7 @@ impl<'a> Reader<'a> {
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
         let place = self.place(span.start.line());
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("more than {DEPTH_MAX} lists and maps contain each other here")));
+            return Err(place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here")));
         }
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -219,7 +219,7 @@ impl<'a> Reader<'a> {
             Event::MappingStart(anchor, tag) => (Value::Map(self.map(depth)?), anchor, tag),
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned();
-                let node = node.ok_or_else(|| place.error("this alias is a part of the value that it names"))?;
+                let node = node.ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
                 self.nodes += node.count();
                 return self.within_limit(node);
             }
@@ -239,7 +239,7 @@ impl<'a> Reader<'a> {
         if self.nodes <= NODES_MAX {
             return Ok(node);
         }
-        Err(node.place.error(format!("the file has more than {NODES_MAX} values, if each alias counts as what it stands for")))
+        Err(node.place.error(format!("the file has more than {NODES_MAX} values after expanding its aliases")))
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, String> {
@@ -265,12 +265,12 @@ impl<'a> Reader<'a> {
             let name = match key.value {
                 Value::Text(text) => text.text,
                 Value::Null => "null".to_owned(),
-                _ => return Err(key.place.error("a name must be a text")),
+                _ => return Err(key.place.error("a key must be a string")),
             };
             match map.0.iter().find(|entry| entry.name == name) {
                 _ if name == "<<" => merged.push(value),
                 Some(first) => {
-                    return Err(key.place.error(format!("`{name}` is there twice; the first one is in line {}", first.place.line)));
+                    return Err(key.place.error(format!("`{name}` is a duplicate key; it first appears on line {}", first.place.line)));
                 }
                 None => map.0.push(Entry { name, place: key.place, value }),
             }

@@ -1,7 +1,7 @@
 //! Adds lines to a cluster.js that the user has written, without changing any other line.
 
-/// Returns the text with an import at its top, and a statement at the end of `configure`. `None`: the text has no `configure` in the usual
-/// form, so the user has to add the lines.
+/// Returns the text after adding an import at the top and a statement at the end of `configure`. `None`: the text has no `configure` in the
+/// usual form, so the user has to add the lines.
 pub fn with_lines(text: &str, import: &str, statement: &dyn Fn(&str) -> String) -> Option<String> {
     let lines: Vec<&str> = text.lines().collect();
     let (start, parameter) = lines.iter().enumerate().find_map(|(at, line)| Some((at, parameter_of_configure(line)?)))?;

@@ -1,4 +1,4 @@
-//! Finds out which cluster a command is about, from the project folder and the files in its `.disco/`.
+//! Uses the project folder and the files in its `.disco/` to find out which cluster a command applies to.
 //!
 //! - `cluster.json`: the cluster's id, name and provider
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
@@ -139,7 +139,7 @@ impl Context {
         })
     }
 
-    /// Where to look for the `discod` of other machines.
+    /// Where to look for the `discod` programs to install on other machines.
     pub fn places(&self) -> Places {
         let beside = std::env::current_exe().ok().and_then(|p| p.parent().map(Path::to_owned));
         Places { files: Vec::new(), folder: self.binaries.clone(), discod: self.discod.clone(), beside, project: Some(self.folder.clone()) }
@@ -157,7 +157,8 @@ impl Context {
         Err(Failure::error(format!("there is no private key {}", path.display())).hint("`ssh-keygen -t ed25519` makes one"))
     }
 
-    /// The path for a name in client.js: `~/` is the user's home, and other relative paths begin at the project folder.
+    /// Resolves a path from client.js. `~/` is the user's home, and other paths are relative to the project folder unless they are
+    /// absolute.
     pub fn place(&self, given: &str) -> PathBuf {
         match (given.strip_prefix("~/"), std::env::home_dir()) {
             (Some(rest), Some(home)) => home.join(rest),
@@ -270,8 +271,8 @@ impl Context {
                 }
                 Err(LockError::File(error)) => return Err(broken(&error)),
             };
-            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file excludes no other process, so
-            // try again.
+            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file does not keep other processes out, so try
+            // again.
             let metadata = file.metadata().map_err(|e| broken(&e))?;
             if fs::metadata(&path).is_ok_and(|now| now.ino() == metadata.ino() && now.dev() == metadata.dev()) {
                 lock_file::write_pid(&mut file).map_err(|e| broken(&e))?;
@@ -310,7 +311,7 @@ impl Context {
         self.write(name, text.as_bytes(), 0o644)
     }
 
-    /// The digest of the modules that this folder sent to the cluster last.
+    /// The digest of the modules that this folder most recently sent to the cluster.
     ///
     /// # Errors
     /// The file exists and cannot be read.
@@ -454,6 +455,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         fs::write(context.file("cluster.json"), "{\"id\":\"x\",\"name\":\"c\",\"provider\":\"local\"}").unwrap();
-        assert!(context.cluster().expect_err("x is no id").what().ends_with("cluster.json is damaged"));
+        assert!(context.cluster().expect_err("x is not a valid id").what().ends_with("cluster.json is damaged"));
     }
 }

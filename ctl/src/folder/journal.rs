@@ -59,15 +59,14 @@ pub struct Journal {
     path: PathBuf,
     file: File,
     records: Vec<Record>,
-    /// The warning for the user that an incomplete last line was dropped.
+    /// A warning for the user, set if an incomplete last line was dropped.
     warning: Option<String>,
-    /// The last write failed, and its incomplete line could not be removed. Another record after this line would make the
-    /// journal unreadable.
+    /// The last write failed, and its incomplete line could not be removed. Appending another record would make the journal unreadable.
     torn: bool,
 }
 
 impl Journal {
-    /// Opens the journal for further records. If there is none, it is created.
+    /// Opens the journal for appending, and creates it if it does not exist.
     ///
     /// # Errors
     /// The file cannot be read, is too large, or has any damage other than an incomplete last line.
@@ -127,7 +126,7 @@ impl Journal {
         })
     }
 
-    /// The steps that started and neither succeeded nor failed, because `disco` was interrupted.
+    /// The steps that started but never succeeded or failed, because `disco` was interrupted.
     pub fn interrupted(&self) -> Vec<&str> {
         let mut open: Vec<&str> = Vec::new();
         for record in &self.records {
@@ -294,7 +293,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
         fs::write(&path, "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"x\"}\nnonsense\n{}\n").unwrap();
-        let error = Journal::open(&path).err().expect("line 2 is no record").to_string();
+        let error = Journal::open(&path).err().expect("line 2 is not a valid record").to_string();
         assert!(error.contains("line 2 is not a record"), "{error}");
     }
 

@@ -1,4 +1,5 @@
-//! Packs a file or folder beside cluster.js, which `disco apply` sends to the containers that mount it (`volumes: ["./site:/site:ro"]`).
+//! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
+//! (`volumes: ["./site:/site:ro"]`).
 //!
 //! The result is a container image with one layer, because nodes can already distribute images. The image depends only on the files' names,
 //! contents, modes and link targets. So the same files have the same digest on every machine.
@@ -27,7 +28,7 @@ pub struct PackedFiles {
     pub is_folder: bool,
     /// The folder contains nothing that can be sent. Not used for a file.
     pub is_empty: bool,
-    /// What cannot be sent, like sockets.
+    /// Entries that cannot be sent, such as sockets.
     pub left_out: Vec<PathBuf>,
     /// Files like `.env`, which often contain passwords.
     pub private: Vec<PathBuf>,
@@ -107,8 +108,8 @@ impl PackedFiles {
         Ok(Some(packed))
     }
 
-    /// Writes the documents that the OCI image specification requires beside a layer. The documents specify no platform, because plain
-    /// files work on all platforms.
+    /// Builds the documents that the OCI image specification requires in addition to the layer. The documents specify no platform, because
+    /// plain files work on all platforms.
     fn describe(&mut self, layer: Digest) {
         let bytes = self.layer_bytes;
         let part = |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
@@ -199,7 +200,7 @@ impl Found {
         let mode = about.permissions().mode() & 0o7777;
         let kind = about.file_type();
         if depth == LAYER_DEPTH_MAX {
-            return refuse(format!("more than {LAYER_DEPTH_MAX} folders contain each other"));
+            return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }
         // In a layer of an image, such a name means that another file is deleted (OCI image specification, "Whiteouts").
         if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {

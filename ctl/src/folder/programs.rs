@@ -1,4 +1,4 @@
-//! Finds the `discod` for the architecture of a machine.
+//! Finds the `discod` program that matches a machine's architecture.
 //!
 //! If the user names programs (`disco upgrade BINARY`), `disco` considers only these programs. Otherwise, if the user names a folder
 //! (`--binaries` or `$DISCO_BINARIES`), `disco` searches only this folder. Without either, the search begins with `--discod` and continues

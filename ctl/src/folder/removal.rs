@@ -1,4 +1,4 @@
-//! Removes `.disco/`, in an order that allows an interruption between any two files.
+//! Removes `.disco/` in such an order that the removal can safely be interrupted at any point.
 //!
 //! The removal starts when the cluster does not exist any more. `disco` removes three groups of files last: first the provider's files,
 //! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
@@ -76,7 +76,7 @@ mod tests {
         assert!(context.is_half_removed().unwrap());
         context.finish_removal().unwrap();
         context.finish_removal().unwrap();
-        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 1, "the lock");
+        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 1, "only the lock file must remain");
         context.remove_disco(lock).unwrap();
     }
 }

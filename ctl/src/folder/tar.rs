@@ -9,7 +9,7 @@ const BLOCK: usize = 512;
 /// The longest name that fits into a header.
 const NAME: usize = 100;
 
-/// What an archive says about a file, a folder or a link. The owner is always root.
+/// The metadata of a file, folder or link in an archive. The owner is always root.
 #[derive(Clone, Copy, Debug)]
 pub struct Header<'a> {
     pub name: &'a [u8],

@@ -1,4 +1,4 @@
-//! The errors of SSH connections to machines, with hints for people.
+//! SSH connection errors, with hints for the user.
 
 use crate::terminal::message::Failure;
 use std::path::PathBuf;
@@ -59,7 +59,7 @@ impl SshError {
             SshError::OnlyOtherKinds { .. } => failure.hint("set the machine's ed25519 or ecdsa key as the host's `host_key`"),
             SshError::BadKey { .. } => failure.hint("it is a line like `ssh-ed25519 AAAA…`, or a fingerprint like `SHA256:…`"),
             SshError::Refused { unusable, .. } | SshError::NoKey { unusable, .. } if !unusable.is_empty() => {
-                failure.hint("`ssh-add FILE` gives a key to your SSH agent, which `disco` uses for each kind of key")
+                failure.hint("`ssh-add FILE` adds a key to your SSH agent; through the agent, `disco` can use any kind of key")
             }
             SshError::Refused { .. } | SshError::NoKey { .. } => {
                 failure.hint("name the key with `cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\" })`, or `ssh-add` it; `ssh` itself must be able to log in")

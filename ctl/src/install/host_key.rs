@@ -55,7 +55,7 @@ impl Machine {
     /// Makes the machine use the new host key from now on.
     ///
     /// # Errors
-    /// After an error, the machine may show either key.
+    /// After an error, the machine may present either key.
     pub async fn take_host_key(&self) -> Result<(), SshError> {
         self.as_root("exchange the host key", TAKE, Vec::new(), QUICK).await.map(drop)
     }

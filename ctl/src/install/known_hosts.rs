@@ -64,8 +64,8 @@ fn lists_host(hosts: &str, name: &str) -> bool {
     found
 }
 
-/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so even a
-/// pattern with many of them takes little time.
+/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so matching is fast even
+/// if the pattern has many stars.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n, mut star) = (0, 0, None);
     while n < name.len() {

@@ -14,10 +14,11 @@ use russh::keys::{Algorithm, Error, HashAlg, PrivateKey, PrivateKeyWithHashAlg, 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many keys of an agent are tried. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
+/// The maximum number of agent keys to try. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
 const AGENT_KEYS_MAX: usize = 5;
 
-/// # Errors The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
+/// # Errors
+/// The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
 pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine: &str) -> Result<(), SshError> {
     let keys = &target.keys;
     let files: Vec<&PathBuf> = match &keys.file {

@@ -31,7 +31,7 @@ pub struct Machine {
     pub arch: String,
 }
 
-/// How a command gets root's rights.
+/// How to run a command as root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
     Already,
@@ -54,7 +54,7 @@ pub struct Found {
     pub node: Option<String>,
     /// The `host:port` of the machine's node, from its configuration.
     pub advertised: Option<String>,
-    /// The home folder of the machine's user `disco`, if that user was not created for the node.
+    /// If the machine has a user named `disco` that was not created for the node, this is that user's home folder.
     pub stranger: Option<String>,
 }
 
@@ -202,10 +202,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Replaces the program of the process that runs the tasks. The tasks keep running. If root has no copy of the new program on the
-    /// machine, this sends `program`; if `program` is `None`, a missing copy is an error.
+    /// Replaces the program of the runner (the process that runs the tasks). The tasks keep running. If root has no copy of the new program
+    /// on the machine, this sends `program`; if `program` is `None`, a missing copy is an error.
     ///
-    /// # Errors The machine has no copy of the new program, or the new program cannot take over the running tasks.
+    /// # Errors
+    /// The machine has no copy of the new program, or the new program cannot take over the running tasks.
     pub async fn renew_runner(&self, digest: &Digest, program: Option<&Program>) -> Result<(), Failure> {
         let what = format!("cannot replace the program that runs the tasks on {}", self.shown());
         let run = || self.as_root_by_stdin("replace the program", unit::renewal(digest), SETUP_MAX);
@@ -303,8 +304,8 @@ impl Machine {
         self.done(what, self.session.run(what, &self.wrapped(command), stdin, limit).await?)
     }
 
-    /// Runs a command as the node's user, because root could be tricked into following links in that user's folder (see the module `unit`).
-    /// The command must not contain single quotes. `argument` is its `$1`.
+    /// Runs a command as the node's user rather than as root, because root could be tricked into following links in that user's folder (see
+    /// the module `unit`). The command must not contain single quotes. `argument` is its `$1`.
     async fn as_node(&self, what: &str, command: &str, argument: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
         assert!(!command.contains('\''), "the command is put between single quotes");
         self.as_root(what, &format!("{} sh -c '{command}' sh {argument}", unit::AS_NODE), stdin, limit).await

@@ -29,8 +29,8 @@ impl Proxy {
         Ok((Proxy { command: shown, process }, stream))
     }
 
-    /// Ends the command. If the command has printed an error, returns the printed error instead of `error`. The printed error is more
-    /// useful, because `error` only reports that there is no connection.
+    /// Ends the command. If the command has printed an error message, returns that message instead of `error`, which only says that there
+    /// is no connection.
     pub fn explain(mut self, machine: &str, error: SshError) -> SshError {
         let _ = self.process.kill();
         let _ = self.process.wait();

@@ -38,7 +38,7 @@ pub struct Output {
     pub stderr: String,
 }
 
-/// Accepts a server only if it shows an expected key. Otherwise it keeps the fingerprint of the shown key for the error.
+/// Accepts a server only if it presents an expected key. The fingerprint of a rejected key is saved for the error message.
 struct HostKeyCheck {
     expected: Expected,
     refused: Arc<Mutex<Option<String>>>,
@@ -61,14 +61,15 @@ impl client::Handler for HostKeyCheck {
 
 impl Session {
     /// # Errors
-    /// The machine cannot be reached, shows a wrong host key, or refuses the login.
+    /// The machine cannot be reached, presents a wrong host key, or refuses the login.
     pub async fn connect(target: Target) -> Result<Session, SshError> {
         on_tokio(connect(target)).await
     }
 
     /// Runs a command, sends `stdin` to it, and waits until it has ended. `what`: the purpose of the command, for error messages.
     ///
-    /// # Errors The connection is lost, or `limit` is exceeded. A command that fails does not cause an error: the caller must check
+    /// # Errors
+    /// The connection is lost, or `limit` is exceeded. A command that fails does not cause an error: the caller must check
     /// [`Output::code`].
     pub async fn run(&self, what: &str, command: &str, stdin: Vec<u8>, limit: Duration) -> Result<Output, SshError> {
         let (session, command, what) = (self.clone(), command.to_owned(), what.to_owned());
@@ -85,7 +86,8 @@ impl Session {
         channel.exec(true, command).await?;
         let (mut read, write) = channel.split();
         let writing = async {
-            // A command may end before it has read all of its input. Then its exit status says more than the error of this write.
+            // A command may end before it has read all of its input. In that case, its exit status is more informative than the write
+            // error.
             if write.data_bytes(stdin).await.is_ok() {
                 let _ = write.eof().await;
             }

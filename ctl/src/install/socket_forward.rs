@@ -15,7 +15,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 /// The longest path of a socket, including its final NUL (unix(7), `sun_path`).
 const SOCKET_PATH_MAX: usize = 108;
-/// The beginning of the name of each folder that contains such a socket.
+/// The name prefix of the folders that hold forwarded sockets.
 const NAME: &str = "door-";
 
 /// The socket exists as long as this value does.

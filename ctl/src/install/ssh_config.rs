@@ -30,7 +30,7 @@ impl HostConfig {
     /// `user` and `port` come from client.js, and take precedence over the SSH configuration.
     ///
     /// # Errors
-    /// `ssh` finds a mistake in the configuration, or `disco` does not know a part of its `ProxyCommand`.
+    /// `ssh` finds a mistake in the configuration, or the `ProxyCommand` contains a token that `disco` does not support.
     pub fn of(address: &str, user: Option<&str>, port: Option<u16>) -> Result<HostConfig, Failure> {
         let own_files = own_files();
         let mut ssh = Command::new("ssh");
@@ -56,7 +56,8 @@ impl HostConfig {
         }
     }
 
-    /// `key`: the private key that client.js names. `host_key`: the host key that client.js gives; `None`: it must be in known_hosts.
+    /// `key`: the private key that client.js names. `host_key`: the host key from client.js. If it is `None`, the host key must be in
+    /// known_hosts.
     pub fn target(self, key: Option<PathBuf>, host_key: Option<String>) -> Target {
         let trust = host_key.map_or_else(|| Trust::of_this_user(self.known_hosts), |line| Trust::Given(vec![line]));
         let keys = Keys { file: key, agent: self.agent, usual: self.identity_files, only_files: self.only_identity_files };

@@ -1,5 +1,5 @@
-//! Runs the SSH library on a thread with tokio, which it needs. The rest of `disco` uses smol. The thread starts with the first
-//! connection.
+//! Runs the SSH library on a separate thread, because the library needs tokio. The rest of `disco` uses smol. The thread starts with the
+//! first connection.
 
 use smol::channel::{Sender, bounded, unbounded};
 use std::future::Future;
@@ -24,14 +24,14 @@ pub async fn on_tokio<T: Send + 'static>(work: impl Future<Output = T> + Send + 
 fn start() -> Sender<Job> {
     let (give, take) = unbounded::<Job>();
     let life = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a process may have one more epoll");
+        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("the tokio runtime can be created");
         runtime.block_on(async {
             while let Ok(job) = take.recv().await {
                 tokio::spawn(job);
             }
         });
     };
-    std::thread::Builder::new().name("ssh".into()).spawn(life).expect("a process may have one more thread");
+    std::thread::Builder::new().name("ssh".into()).spawn(life).expect("the SSH thread can be spawned");
     give
 }
 

@@ -1,4 +1,4 @@
-//! Decides which host key a machine must show: the one that was given, or one from known_hosts. An unknown key is never accepted.
+//! Decides which host key a machine must present: the one that was given, or one from known_hosts. An unknown key is never accepted.
 
 use super::error::SshError;
 use super::known_hosts::{self, BYTES_MAX};
@@ -11,13 +11,13 @@ use std::path::PathBuf;
 /// Where the expected host keys of a machine come from.
 #[derive(Clone, Debug)]
 pub enum Trust {
-    /// Lines like `ssh-ed25519 AAAA…` or fingerprints like `SHA256:…`. The machine must show one of these keys.
+    /// Lines like `ssh-ed25519 AAAA…` or fingerprints like `SHA256:…`. The machine must present one of these keys.
     Given(Vec<String>),
     /// Files like `~/.ssh/known_hosts`. Missing files are skipped.
     KnownHosts(Vec<PathBuf>),
 }
 
-/// The host keys that a machine may show, and those that it must not show.
+/// The host keys that are accepted from a machine, and those that are revoked.
 #[derive(Clone, Debug, Default)]
 pub struct Expected {
     keys: Vec<PublicKey>,
@@ -26,7 +26,7 @@ pub struct Expected {
 }
 
 impl Trust {
-    /// The known_hosts files of the user and of the system, and `others`, which the SSH configuration names.
+    /// Trusts the user's and the system's known_hosts files, plus the files in `others`, which come from the SSH configuration.
     pub fn of_this_user(others: Vec<PathBuf>) -> Trust {
         let own = std::env::home_dir().map(|home| home.join(".ssh/known_hosts"));
         let mut paths: Vec<PathBuf> = own.into_iter().chain([PathBuf::from("/etc/ssh/ssh_known_hosts")]).collect();
@@ -97,7 +97,7 @@ impl Expected {
         keys.chain(self.fingerprints.iter().map(ToString::to_string)).collect()
     }
 
-    /// The key types to ask for. A machine may have keys of several types, and must show one that we can compare with a known key.
+    /// The key types to ask for. A machine may have keys of several types, and must present one that we can compare with a known key.
     pub fn algorithms(&self) -> Vec<Algorithm> {
         let curve = |curve| Algorithm::Ecdsa { curve };
         let all = [Algorithm::Ed25519, curve(EcdsaCurve::NistP256), curve(EcdsaCurve::NistP384), curve(EcdsaCurve::NistP521)];
@@ -142,7 +142,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("known_hosts");
         let expected_keys = || Trust::KnownHosts(vec![dir.path().join("nowhere"), path.clone()]).expected("m", "h", 22);
-        assert!(expected_keys().expect("a missing file is no error").is_empty());
+        assert!(expected_keys().expect("a missing file is not an error").is_empty());
         std::fs::write(&path, format!("h {KEY}\nh ssh-rsa AAAA\n")).unwrap();
         let expected = expected_keys().expect("the file has a key");
         assert!(expected.accepts(&key(KEY)) && !expected.accepts(&key(OTHER)));

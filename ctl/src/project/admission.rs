@@ -9,7 +9,7 @@ use crate::terminal::message::Failure;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// How long a started node may take until it opens its control.sock and there is a leader.
+/// How long to wait for a newly started node to open its control.sock, and for a leader to be elected.
 pub const FIRST_NODE_MAX: Duration = Duration::from_secs(30);
 const CONNECT_AGAIN: Duration = Duration::from_millis(20);
 
@@ -34,7 +34,7 @@ pub async fn through(project: &mut Project, machine: &Machine, node: &str, reach
 {last}"
                 ))
             };
-            return Err(error.hint("`journalctl -u disco` on that machine shows more; run `disco bootstrap` again to try again"));
+            return Err(error.hint("`journalctl -u disco` on that machine shows more; run `disco bootstrap` again to retry"));
         }
     };
     match reached {
@@ -45,8 +45,8 @@ pub async fn through(project: &mut Project, machine: &Machine, node: &str, reach
     take(project, &identity, &addresses)
 }
 
-/// Asks the node behind `socket` for a certificate, again and again until the node is ready. Returns the certificate and the nodes'
-/// addresses. `time_limit`: the time limit of one attempt. `gone`: whether the node has ended, so that waiting is useless.
+/// Asks the node behind `socket` for a certificate, and retries until the node is ready. Returns the certificate and the nodes' addresses.
+/// `time_limit`: the time limit of one attempt. `gone`: whether the node has ended, so that waiting is useless.
 ///
 /// # Errors
 /// The error of the last attempt, after [`FIRST_NODE_MAX`] or when the node is `gone`.

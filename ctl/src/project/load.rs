@@ -47,8 +47,8 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
 pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
-    // The leader has to run the script to find out which images it wants. Skip this step if no module contains the word `image` or `build`,
-    // because the script then declares no image.
+    // The leader has to run the script to find out which images the script uses. Skip this step if no module contains the word `image` or
+    // `build`, because the script then declares no image.
     if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
         let (context, out) = (folder.context.clone(), folder.out);
         let client = folder.cluster_client()?;

@@ -1,4 +1,4 @@
-//! A project folder on which a command works: its lock, its journal, its provider and the connection to its cluster.
+//! The project folder that a command operates on: its lock, its journal, its provider and the connection to its cluster.
 //!
 //! `disco` may be killed at any moment. So each step is recorded in the journal before it begins, and can be repeated.
 
@@ -45,7 +45,7 @@ pub struct Project {
     pub settled: Option<Settled>,
     /// What the user has agreed to on the command line.
     pub consent: Consent,
-    /// Set after this folder has taken over an existing cluster on a provider where `scale()` can terminate machines. `disco bootstrap`
+    /// Set after this folder has taken over an existing cluster, if `scale()` can terminate machines with this provider. `disco bootstrap`
     /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
@@ -119,8 +119,8 @@ pub trait Site: Sync {
         Ok(false)
     }
 
-    /// Ends the machines of this folder. Anything that does not belong to the cluster keeps running, and the result has one message for
-    /// each such thing.
+    /// Ends the machines of this folder. Anything that does not belong to the cluster keeps running. Returns one message for each thing
+    /// that is left running.
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure>;
 
     /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from another folder.
@@ -128,9 +128,9 @@ pub trait Site: Sync {
         Ok(node.instance.is_some())
     }
 
-    /// Replaces the program of the process that runs a node's tasks, on a machine where only root may do that. If the machine has no copy
-    /// of the new program, this sends `program`; if `program` is `None`, a missing copy is an error. If `disco` cannot log in to such
-    /// machines, this function returns instructions for the user instead.
+    /// Replaces the program of the runner (the process that runs a node's tasks) on a machine where only root may do that. If the machine
+    /// has no copy of the new program, this sends `program`; if `program` is `None`, a missing copy is an error. If `disco` cannot log in
+    /// to such machines, this function returns instructions for the user instead.
     ///
     /// # Errors
     /// The program was not replaced. The tasks keep running.
@@ -149,7 +149,7 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// Repairs resources at the provider that were changed without Disco, where that is possible. Returns one line for each repair.
+    /// Where possible, repairs provider resources that were changed outside of Disco. Returns one line for each repair.
     fn repair(&self, _context: &Context) -> Result<Vec<String>, Failure> {
         Ok(Vec::new())
     }
@@ -412,7 +412,7 @@ impl Project {
         self.client()?.ok_or_else(|| Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"))
     }
 
-    /// Call this after a change of the certificate or the addresses on disk: the next call of [`Project::client`] reads them again.
+    /// Call this after changing the certificate or the addresses on disk, so that the next call to [`Project::client`] reads them again.
     pub fn forget_client(&mut self) {
         self.client = None;
     }
@@ -447,9 +447,10 @@ impl Project {
         Ok(status)
     }
 
-    /// Stores what later commands need from this status.
+    /// Saves the parts of this status that later commands need.
     ///
-    /// # Errors The provider does not report the addresses, or a file cannot be written.
+    /// # Errors
+    /// The provider does not report the addresses, or a file cannot be written.
     pub fn remember(&mut self, status: &v1::Status) -> Result<(), Failure> {
         let managers = Roster::of(status);
         let addresses = self.kind()?.addresses(self, status, &managers)?;

@@ -1,4 +1,4 @@
-//! Makes the provider's firewall open exactly those ports to everybody that the services request.
+//! Configures the provider's firewall so that the ports open to everybody are exactly the ones that the services request.
 
 use crate::folder::context::Context;
 use crate::project::Site;

@@ -16,8 +16,8 @@ pub struct Backup {
 }
 
 impl Project {
-    /// Fails if the cluster name in client.js differs from the name in the backup, because cluster.js runs only in the cluster that it
-    /// names.
+    /// Fails if the cluster name in client.js differs from the name in the backup, because cluster.js names its cluster and runs in no
+    /// other.
     pub fn check_restored_name(&self, name: &str) -> Result<(), Failure> {
         let Some(wanted) = self.backup.as_ref().filter(|backup| backup.name != name).map(|backup| plain(&backup.name)) else {
             return Ok(());
@@ -57,7 +57,8 @@ impl Project {
     /// Sends the backup to the cluster, if this is a restore and the backup has not been sent yet. `nodes`: how many nodes the cluster is
     /// going to have.
     ///
-    /// # Errors client.js has made no node, or the cluster refuses the backup. Only a new cluster, or one that was restored from the same
+    /// # Errors
+    /// client.js has made no node, or the cluster refuses the backup. Only a new cluster, or one that was restored from the same
     /// backup, accepts it.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(Backup { content, .. }) = self.backup.clone() else { return Ok(()) };
@@ -65,7 +66,7 @@ impl Project {
             self.kind()?.ssh_install(self).await?;
         }
         let sent = self.cluster_client()?.restore(&content, nodes).await;
-        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not take the backup")), |()| String::new())?;
+        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not accept the backup")), |()| String::new())?;
         self.backup = None;
         self.progress.line("the cluster has the services, keys and secrets of the backup");
         Ok(())

@@ -54,7 +54,8 @@ fn decide(consent: &Consent, id: ClusterId, has_terminal: bool) -> Decision {
 impl Project {
     /// Asks the user whether this folder should take over the found cluster. Returns the new content of `cluster.json`.
     ///
-    /// # Errors The user does not agree, or client.js describes a cluster with another name.
+    /// # Errors
+    /// The user does not agree, or client.js describes a cluster with another name.
     pub async fn agree_to_take_over(&mut self, stranger: &Stranger) -> Result<ClusterFile, Failure> {
         let (id, own) = (stranger.id, self.settled()?.cluster.clone());
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
@@ -79,14 +80,13 @@ impl Project {
         };
         if !agreed {
             return Err(found.hint(format!(
-                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes --take-over {id}` takes the cluster over, and nothing stops"
+                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes --take-over {id}` takes the cluster over without downtime"
             )));
         }
         Ok(ClusterFile { id: id.to_string(), name, provider: own.provider })
     }
 
-    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no cluster that
-    /// runs.
+    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no running cluster.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -104,7 +104,7 @@ impl Project {
         self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
     }
 
-    /// Warns the user that the lost folder's certificate is still valid. Call this when the folder has a certificate.
+    /// Warns the user that the lost folder's certificate is still valid. Call this once this folder has its own certificate.
     pub fn tell_of_others(&self) {
         self.progress.line(
             "the lost folder's certificate is still valid: `disco ca ls` lists all administrators, and `disco ca revoke NAME` removes one",

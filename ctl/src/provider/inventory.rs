@@ -70,8 +70,8 @@ impl Inventory {
         context.write_json(FILE, self)
     }
 
-    /// Updates the list from client.js, in its order. A machine that client.js no longer lists stays as long as
-    /// something may be installed on it.
+    /// Updates the inventory to match the hosts in client.js, including their order. A machine that client.js no longer lists stays as long
+    /// as something may be installed on it.
     pub fn take(&mut self, listed: &[HostOption]) {
         self.hosts.iter_mut().for_each(|entry| entry.listed = false);
         for host in listed {
@@ -109,7 +109,7 @@ impl Inventory {
         }
     }
 
-    /// The machines that client.js lists, in its order.
+    /// The machines that client.js lists, in the same order.
     pub fn listed(&self) -> Vec<Entry> {
         self.hosts.iter().filter(|entry| entry.listed).cloned().collect()
     }

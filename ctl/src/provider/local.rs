@@ -70,8 +70,8 @@ fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure
     Ok(())
 }
 
-/// `cluster.start_instance()`: if the cluster does not answer, starts the first instance, and obtains an administrator's certificate if
-/// this folder has none.
+/// `cluster.start_instance()`: starts the first instance, unless the cluster already answers. After starting it, obtains an administrator's
+/// certificate if this folder has none.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     project.begin("start_instance")?;
     let outcome = start_first(project).await;
@@ -171,7 +171,7 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
 async fn revive(project: &mut Project) -> Result<(), Failure> {
     let again = revive::Again {
         answers_within: Duration::from_secs(20),
-        hint: "the file discod.log of each instance below .disco/instances shows what it waits for",
+        hint: "each instance's discod.log under .disco/instances shows what the node is waiting for",
     };
     revive::run(project, again, start_again).await
 }

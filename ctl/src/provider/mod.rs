@@ -16,8 +16,8 @@ use agent::drivers::provider::Provider;
 use agent::model::ids::ClusterId;
 use proto::v1;
 
-/// The `Site` for a provider's kind, as `cluster.json` and client.js name it. An empty kind counts as `local`: the kind is empty in a
-/// folder that got its certificate through a control.sock, because such a folder does not know the provider.
+/// The `Site` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. A folder has an empty kind
+/// if it got its certificate through a control.sock, because it then does not know the provider.
 ///
 /// # Errors
 /// This `disco` does not know the provider: a newer version of `disco` has written the folder.
@@ -40,12 +40,12 @@ pub fn machines_of(context: &Context, id: ClusterId, cluster: &ClusterFile) -> R
 }
 
 /// Returns one line for each change that was made to the cluster's provider resources outside of Disco (drift). If the provider does not
-/// answer, this function prints only a warning, because the cluster's own plan does not depend on the provider's answer.
+/// answer, this function only prints a warning, because the cluster's own plan does not depend on the provider's answer.
 pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
     of_folder(context).and_then(|site| site.drift(context)).unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Repairs the cluster's resources at the provider that were changed without Disco, and prints each repair. A failure is only a warning,
+/// Repairs the cluster's provider resources that were changed outside of Disco, and prints each repair. A failure is only a warning,
 /// because the services run without the repair.
 pub fn repair_or_warning(context: &Context, out: Out) {
     let repaired = of_folder(context).and_then(|site| site.repair(context));
@@ -58,7 +58,7 @@ pub fn port_changes_or_warning(context: &Context, out: Out, ports: Option<&v1::O
     of_folder(context).and_then(|site| site.port_changes(context, ports)).unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Opens the ports that services request, so that everybody can reach them. Closes the other ports, and prints the changes.
+/// Opens the ports that services request to everybody, closes all other ports, and prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(of_folder(context), context, ports, |line| out.say(line));
 }

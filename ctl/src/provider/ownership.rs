@@ -12,7 +12,7 @@ use agent::drivers::provider::unit;
 use agent::model::ids::ClusterId;
 use proto::v1;
 
-/// A node of another cluster must stay as it is.
+/// Checks that the machine is not a node of another cluster, which `disco` must leave alone.
 ///
 /// # Errors
 /// The machine is a node of another cluster.
@@ -30,7 +30,7 @@ pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(
 /// installation.
 ///
 /// # Errors
-/// The machine has a user of that name that `disco` did not create.
+/// The machine already has this user, and `disco` did not create it.
 pub fn check_user(entry: &Entry, found: &Found) -> Result<(), Failure> {
     let Some(home) = &found.stranger else { return Ok(()) };
     Err(Failure::negative(format!("host {1} has a user `{0}` that disco did not create: its home is {home}", unit::USER, entry.address))
@@ -43,8 +43,7 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
 }
 
 /// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
-/// Normally the node's id identifies the node. A joining node may not have stored its id yet, so the address in its configuration is used
-/// instead.
+/// Nodes are normally matched by id. A joining node may not have stored its id yet, so it is matched by the address in its configuration.
 pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,

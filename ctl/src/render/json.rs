@@ -1,7 +1,7 @@
 //! The output of `--json`. The names of the fields are those of `disco.d.ts` and do not change; `docs/json.md` lists them. A
 //! field without a known value is `null`, not missing.
 //!
-//! The `agent` crate converts the status and its parts, because `cluster.js` gets the same objects.
+//! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
 
 pub use agent::drivers::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use proto::v1;
@@ -24,7 +24,7 @@ pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     })
 }
 
-/// An item of `plan --json` for something that was changed at the provider without `disco`.
+/// An item of `plan --json` for a provider resource that was changed outside of Disco.
 pub fn drift(line: &str) -> Value {
     json!({ "sign": "!", "subject": "drift", "detail": line })
 }

@@ -6,7 +6,7 @@ use std::fmt::{Display, Write as _};
 
 const NODE_STATES: [&str; 6] = ["joining", "ready", "unreachable", "draining", "lost", "left"];
 
-/// The metrics while no node answers.
+/// The metrics that are served while no node answers.
 pub const DOWN: &str = "# HELP disco_up Whether a node answers.\n# TYPE disco_up gauge\ndisco_up 0\n";
 
 pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
@@ -22,10 +22,10 @@ pub fn text(status: &v1::Status, usage: &v1::UsageReply) -> String {
 
 fn of_cluster(page: &mut Page, status: &v1::Status) {
     page.family("disco_up", "Whether a node answers.", [([("cluster", &*status.cluster)], 1)]);
-    page.value("disco_has_leader", "Whether a manager leads.", u8::from(status.leader.is_some()));
+    page.value("disco_has_leader", "Whether the cluster has a leader.", u8::from(status.leader.is_some()));
     page.value("disco_problems", "Problems that `disco status` shows.", status.problems.len());
-    page.value("disco_nodes_desired", "Nodes that the cluster keeps.", status.desired_nodes);
-    page.value("disco_managers_desired", "Managers that the cluster keeps.", status.managers);
+    page.value("disco_nodes_desired", "Desired number of nodes.", status.desired_nodes);
+    page.value("disco_managers_desired", "Desired number of managers.", status.managers);
     page.value("disco_managers", "Managers that vote.", status.voters.len());
     page.value("disco_term", "The leader's term. It grows with each election.", status.term);
 }
@@ -36,7 +36,7 @@ fn of_nodes(page: &mut Page, status: &v1::Status, usage: &v1::UsageReply) {
     });
     page.family("disco_node_state", "1 for the state that the node has.", states);
     let ahead = status.nodes.iter().map(|node| ([("node", &*node.name)], node.clock_ahead_ms as f64 / 1e3));
-    page.family("disco_node_clock_ahead_seconds", "How far a wrong clock is ahead; 0: correct or unknown.", ahead);
+    page.family("disco_node_clock_ahead_seconds", "How far the node's clock is ahead; 0 if correct or unknown.", ahead);
     let answered = usage.nodes.iter().map(|node| ([("node", &*node.name)], u8::from(node.answered)));
     page.family("disco_node_answers", "Whether the node has answered. If not, the metrics of its machine are missing.", answered);
     let nodes = || usage.nodes.iter().filter(|node| node.answered);
@@ -89,8 +89,8 @@ fn of_visitors(page: &mut Page, usage: &v1::UsageReply) {
         let counts = usage.nodes.iter().flat_map(|node| node.visitors.iter().map(move |count| (node, count)));
         counts.map(move |(node, count)| ([("service", &*count.service), ("node", &*node.name)], value(count)))
     };
-    page.family("disco_requests_total", "Requests of visitors from outside.", each(|count| count.requests));
-    page.family("disco_request_errors_total", "Requests that were answered with a status from 500 on.", each(|count| count.errors));
+    page.family("disco_requests_total", "Requests from external visitors.", each(|count| count.requests));
+    page.family("disco_request_errors_total", "Requests answered with a status of 500 or above.", each(|count| count.errors));
 }
 
 fn of_certificates(page: &mut Page, status: &v1::Status) {
@@ -118,7 +118,7 @@ fn of_task(id: &str) -> [(&'static str, &str); 2] {
 struct Page(String);
 
 impl Page {
-    /// One number without labels.
+    /// Writes a metric that has a single value and no labels.
     fn value(&mut self, name: &str, help: &str, value: impl Display) {
         self.family::<&str, _, 0>(name, help, [([], value)]);
     }
@@ -193,11 +193,11 @@ mod tests {
         ] {
             assert!(text.lines().any(|known| known == line), "`{line}` is missing in:\n{text}");
         }
-        assert!(!text.contains("disco_node_cpus{node=\"n\\\"2\"}"), "a node that does not answer has no such metrics");
+        assert!(!text.contains("disco_node_cpus{node=\"n\\\"2\"}"), "a node that does not answer must have no machine metrics");
         let mut families = std::collections::BTreeSet::new();
         for line in text.lines() {
             match line.strip_prefix("# TYPE ") {
-                Some(family) => assert!(families.insert(family.to_owned()), "{family} comes twice"),
+                Some(family) => assert!(families.insert(family.to_owned()), "{family} appears twice"),
                 None => assert!(line.starts_with("# HELP disco_") || line.starts_with("disco_"), "{line}"),
             }
         }

@@ -17,7 +17,7 @@ pub fn table(status: &v1::Status, paint: Paint) -> String {
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// The name that people type. For the first project, which has no name, this is `/`.
+/// The project's name as users type it. For the first project, which has no name, this is `/`.
 pub fn name(project: &v1::Project) -> String {
     if project.name.is_empty() { "/".to_owned() } else { project.name.clone() }
 }

@@ -1,4 +1,4 @@
-//! Shows where people reach the public services, for `disco status`.
+//! Shows the addresses of the public services, for `disco status`.
 
 use super::traffic::Traffic;
 use crate::terminal::table::Table;
@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 /// The addresses of the public services, and what is wrong with the nodes that serve them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Public {
-    /// The service, the address at which a browser shows it, and its other public names.
+    /// For each service: its name, the URL to open in a browser, and its other public names.
     addresses: Vec<(String, String, Vec<String>)>,
     nodes: Vec<(String, v1::PublicPorts)>,
 }

@@ -28,8 +28,8 @@ pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Str
     text
 }
 
-/// A table with one line for each service. It begins with the first project; the services of other projects follow, each
-/// project under its name.
+/// A table with one line for each service. The first project's services come first. The services of each other project follow under a line
+/// with that project's name.
 pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["SERVICE", "RUNNING", "VERSION", "ADDRESSES", "NOTE"]);
     let mut of_projects: Vec<(Project, &v1::Service)> = services.iter().map(|service| (Project::of(&service.name), service)).collect();
@@ -57,8 +57,8 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
     table.render(|h| paint.dim(h), colour)
 }
 
-/// Whether the task does what it should. The cluster decides this (`TaskRecord::is_healthy`). Nodes of earlier releases do not send that
-/// result. In that case, this function derives it from the states of the task and its node.
+/// Whether the task is healthy, as decided by the cluster (`TaskRecord::is_healthy`). Nodes of earlier releases do not send this value, so
+/// this function then derives it from the states of the task and its node.
 pub fn is_healthy(task: &v1::Task, nodes: &[v1::Node]) -> bool {
     let is_lost = || nodes.iter().any(|node| node.id == task.node && node.state == "lost");
     task.healthy.unwrap_or_else(|| task.state == "exited" || task.state == "running" && !is_lost())
@@ -74,7 +74,7 @@ fn result(run: &v1::Run) -> String {
 
 fn next_run(service: &v1::Service) -> String {
     match service.next_run_ms {
-        _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` ends this", service.name),
+        _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` resumes it", service.name),
         0 => "not known yet".to_owned(),
         at => units::utc(at),
     }
@@ -86,7 +86,7 @@ fn is_done(service: &v1::Service) -> bool {
     service.desired > 0 && ended == service.desired as usize && service.roll == "done"
 }
 
-/// The addresses of the healthy tasks that run. If the service declares several ports, only the lowest declared port is shown.
+/// The addresses of the running, healthy tasks. If the service declares several ports, only the lowest declared port is shown.
 fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     let first = |task: &v1::Task| task.ports.iter().min_by_key(|(declared, _)| **declared).map(|(_, port)| *port);
     let mut all: Vec<String> = service
@@ -104,7 +104,7 @@ fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     all.join(" ")
 }
 
-/// The text of the column `NOTE`: runs of a schedule, updates and problems.
+/// The text of the column `NOTE`: scheduled runs, updates and problems.
 fn note(service: &v1::Service) -> String {
     let mut notes = Vec::new();
     if !service.schedule.is_empty() {
@@ -196,7 +196,7 @@ pub fn tasks_on(status: &v1::Status, node: &str) -> Vec<String> {
     tasks.filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed")).map(|t| t.id.clone()).collect()
 }
 
-/// The node's name. If the node is not listed, the beginning of its id.
+/// The node's name, or the beginning of its id if the node is not listed.
 pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
     nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
 }

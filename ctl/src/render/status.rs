@@ -1,4 +1,4 @@
-//! Shows the whole cluster, for `disco status`, and single nodes and instances.
+//! Shows the whole cluster (for `disco status`), as well as individual nodes and instances.
 
 use super::services;
 use crate::terminal::live::Expendable::{self, First, Last};
@@ -96,7 +96,8 @@ fn certificates(certificates: &[v1::Certificate], now_ms: u64, paint: Paint) -> 
     table.render(|h| paint.dim(h), |column, cell| if column == 1 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// When the node's state began. Nodes of earlier releases do not send this time, so the time at which the node joined is used instead.
+/// When the node entered its current state. Nodes of earlier releases do not send this time, so the time at which the node joined is used
+/// instead.
 fn since(node: &v1::Node) -> u64 {
     if node.since_ms == 0 { node.joined_ms } else { node.since_ms }
 }

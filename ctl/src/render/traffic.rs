@@ -1,11 +1,11 @@
-//! How many requests the public services get, and how many of them fail. Each node reports its totals since its start, so the traffic is
-//! the difference between two answers.
+//! How many requests the public services get, and how many of them fail. Each node reports running totals, so the traffic is the difference
+//! between two reports.
 
 use proto::v1;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// What the nodes have counted at one time.
+/// The nodes' counters at one point in time.
 pub struct Counts {
     at: Instant,
     /// Maps a node's id and a service to the number of requests and the number of errors.
@@ -48,7 +48,7 @@ impl Counts {
 }
 
 impl Traffic {
-    /// `None`: there was no earlier answer.
+    /// `None` if there was no earlier report to compare with.
     pub fn per_second(&self) -> Option<f64> {
         let rate = |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
         (!self.over.is_zero()).then(|| rate(self.over))

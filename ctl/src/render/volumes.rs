@@ -64,7 +64,7 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     all
 }
 
-/// A table with one line for each copy. The times have milliseconds, so that `--at` with such a time takes exactly this copy.
+/// A table with one line for each copy. The times have milliseconds, so that passing one to `--at` selects exactly that copy.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
     for ListedCopy { at_ms, snapshot, place } in copies(volume) {
@@ -94,7 +94,7 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     volume.copies.iter().filter(|copies| copies.at_ms > 0 && copies.node != volume.node).max_by_key(|copies| copies.at_ms)
 }
 
-/// Why the last copy has failed.
+/// Why the last attempt to copy the volume failed.
 fn problem(volume: &v1::Volume) -> Option<&str> {
     let last = volume.copies.iter().max_by_key(|copies| copies.changed_ms)?;
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
@@ -148,7 +148,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node)
 }
 
-/// Returns the node's old volumes that restored copies have replaced. Their data stays until an administrator deletes it.
+/// Returns the volumes on this node that were replaced by restored copies. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
 }

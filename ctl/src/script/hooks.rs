@@ -57,7 +57,7 @@ impl Script {
     /// Calls `init()`, which returns the cluster's options.
     ///
     /// # Errors
-    /// `init()` throws, was stopped at a limit, or returns no cluster.
+    /// `init()` throws, exceeds a limit, or returns no cluster.
     pub async fn init(&mut self, ops: &Ops) -> Result<Options, Failure> {
         self.require("init", "export async function init() { … return new Cluster({ name, provider }); }")?;
         let value = self.host.call("init", Vec::new(), ops).await.map_err(|e| broke(&e))?;
@@ -69,7 +69,7 @@ impl Script {
     /// Calls a hook with the cluster that `init()` returned.
     ///
     /// # Errors
-    /// The hook throws, or was stopped at a limit.
+    /// The hook throws or exceeds a limit.
     pub async fn call(&mut self, hook: &str, ops: &Ops) -> Result<(), Failure> {
         let called = or(self.host.call(hook, vec![Arg::Handle], ops), give_memory_back()).await;
         called.map(drop).map_err(|e| {
@@ -101,8 +101,8 @@ fn broke(error: &ScriptError) -> Failure {
     }
 }
 
-/// Builds the error for the case that a step has failed and the script did not catch the resulting exception. Uses the step's own
-/// `failure`, because it has more detail than the exception's text.
+/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own `failure`, because it has more detail
+/// than the exception's text.
 fn in_script(failure: Failure, error: &ScriptError) -> Failure {
     match error {
         ScriptError::Failed { stack, .. } if !stack.trim().is_empty() => {

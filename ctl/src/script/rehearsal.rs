@@ -1,6 +1,6 @@
-//! `disco plan` before there is a cluster: runs client.js, and only records the steps that it asks for.
+//! Implements `disco plan` when there is no cluster yet: runs client.js, and records the steps that it asks for without carrying them out.
 //!
-//! Nothing is changed. Questions of the script are printed and answered with no. The script functions `run` and `fetch` would have real
+//! Nothing is changed. The script's questions are printed and answered with "no". The script functions `run` and `fetch` would have real
 //! effects, so each call to them fails with an error that names the function.
 
 use crate::folder::context::Context;
@@ -16,7 +16,7 @@ use std::cell::RefCell;
 use std::pin::Pin;
 
 const FILE: &str = "client.js";
-/// The address that the script gets, because there is no machine yet.
+/// A placeholder address for the script, because there is no machine yet.
 const NOWHERE: &str = "0.0.0.0";
 
 #[derive(Default)]
@@ -84,7 +84,7 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
     out.say(format!("there is no cluster yet; `disco bootstrap` would create `{}`:", plain(&options.name)));
     match site_of(&options.provider)?.bill(&asked.wish, asked.nodes) {
         Some(bill) => out.data(bill)?,
-        None => out.data(format!("+ {} nodes on the {} provider, without cost\n", asked.nodes, options.provider))?,
+        None => out.data(format!("+ {} nodes on the {} provider, at no cost\n", asked.nodes, options.provider))?,
     }
     Ok(Exit::Changes)
 }

@@ -1,10 +1,10 @@
-//! Text that a command shows again and again at the same place of the terminal.
+//! Text that a command keeps redrawing in place on the terminal.
 
 use super::raw;
 
 // Cursor home, then erase to the end of the screen (ECMA-48: CUP, ED).
 const HOME: &str = "\x1b[H\x1b[J";
-/// Ends all colours (ECMA-48: SGR).
+/// Resets all colours (ECMA-48: SGR).
 const PLAIN: &str = "\x1b[0m";
 
 /// The index of a block of text that may be shortened to fit a small terminal.

@@ -80,7 +80,7 @@ impl Failure {
         Failure { exit: Exit::No, ..self }
     }
 
-    /// Makes this failure the cause of another one, which `what` names.
+    /// Wraps this failure in a new one with the message `what`. The old message becomes the first cause.
     pub fn inside(mut self, what: impl Into<String>) -> Failure {
         let cause = std::mem::replace(&mut self.what, what.into());
         self.causes.insert(0, cause);
@@ -96,7 +96,7 @@ impl Failure {
         &self.what
     }
 
-    /// The first line and the causes in one line, for progress lines and a script's exceptions.
+    /// The message and its causes joined into one line, for progress lines and a script's exceptions.
     pub fn in_one_line(&self) -> String {
         let mut line = self.what.clone();
         for cause in &self.causes {

@@ -1,4 +1,4 @@
-//! Writes data to stdout and messages for people to stderr, so that a pipe gets only the data.
+//! Writes data to stdout and human-readable messages to stderr, so that a pipe gets only the data.
 
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::text::Paint;
@@ -45,7 +45,7 @@ impl Out {
         self.data(format!("{value}\n"))
     }
 
-    /// Writes a message for people. If stderr cannot be written, the command continues.
+    /// Writes a human-readable message to stderr. Write errors are ignored.
     pub fn say(&self, words: impl AsRef<str>) {
         let _ = writeln!(io::stderr().lock(), "{}", words.as_ref());
     }

@@ -3,7 +3,7 @@
 use super::{message::Failure, out::Out, raw::Raw, text::plain};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
-/// The most bytes that are read as an answer. Every valid answer is shorter.
+/// The maximum number of bytes to read for an answer. Every valid answer is shorter.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
 /// Returns whether the user answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
@@ -19,7 +19,7 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
         return Ok(true);
     }
     if !io::stdin().is_terminal() {
-        out.say(format!("{question} no (there is no terminal to ask at; --yes answers yes)"));
+        out.say(format!("{question} no (there is no terminal to prompt on; --yes answers yes)"));
         return Ok(false);
     }
     out.say(format!("{question} [yes/no]"));
@@ -31,8 +31,8 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "yes" | "y"))
 }
 
-/// Asks for a line of text that the terminal does not show. Enter ends the line, backspace deletes one character, and Ctrl-U deletes the
-/// whole line. Standard input must be a terminal.
+/// Asks for a line of text without echoing it. Enter ends the line, backspace deletes one character, and Ctrl-U deletes the whole line.
+/// Standard input must be a terminal.
 ///
 /// # Errors
 /// The user has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.

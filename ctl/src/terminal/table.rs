@@ -14,7 +14,7 @@ impl Table {
     }
 
     pub fn row(&mut self, cells: &[&str]) {
-        assert_eq!(cells.len(), self.headings.len(), "a cell for every heading");
+        assert_eq!(cells.len(), self.headings.len(), "a row must have one cell per heading");
         self.rows.push(cells.iter().map(|c| plain(c)).collect());
     }
 

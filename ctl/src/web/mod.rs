@@ -20,7 +20,7 @@ use std::time::Duration;
 const CONNECTIONS_MAX: usize = 64;
 /// How long a client may take to send the request line and the headers.
 const HEAD: Duration = Duration::from_secs(10);
-/// How long to pause after accepting a connection has failed.
+/// How long to pause after a failed `accept`.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
@@ -75,9 +75,9 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
         async move {
             let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
             Ok::<_, Infallible>(match request.method() {
-                _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "this server has another name\n"),
+                _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "the Host header does not name this server\n"),
                 &Method::GET => handler.answer(request.uri().path(), request.uri().query().unwrap_or_default()).await,
-                _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is possible\n"),
+                _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed\n"),
             })
         }
     });
@@ -85,7 +85,7 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
     let _ = http1::Builder::new().timer(SmolTimer).header_read_timeout(HEAD).serve_connection(HyperIo(stream), service).await;
 }
 
-/// Whether a request for this host is meant for the server at `own`.
+/// Whether the `Host` header `host` names the server at `own`.
 fn names(host: &str, own: SocketAddr) -> bool {
     host == own.to_string() || host.strip_prefix("localhost:").is_some_and(|port| port == own.port().to_string())
 }

@@ -30,7 +30,7 @@ impl Storage {
         Storage { moto, endpoint: format!("http://127.0.0.1:{port}") }
     }
 
-    /// Makes the bucket `copies`, from which everybody may read.
+    /// Creates the bucket `copies`, and makes it accessible to everybody.
     pub fn make_bucket(&self) {
         let url = format!("{}/copies", self.endpoint);
         ureq::put(&url).send_empty().expect("moto makes the bucket");

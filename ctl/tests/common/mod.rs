@@ -31,7 +31,7 @@ pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built = Path::new(DISCO).with_file_name("examples").join("variant");
     assert!(built.is_file(), "cargo build --workspace --examples makes {}", built.display());
     let path = folder.join(format!("discod-{name}"));
-    // Without debug information the program is a quarter as large. That saves time, because every node gets a copy.
+    // Stripping debug information shrinks the program to a quarter of its size. That saves time, because every node gets a copy.
     let stripped = Command::new("strip").arg("-o").arg(&path).arg(&built).status();
     if !stripped.is_ok_and(|status| status.success()) {
         fs::copy(&built, &path).expect("the disk works");
@@ -198,8 +198,8 @@ impl Project {
 }
 
 /// A clock that counts sleeps of 10 ms. On an idle machine, this clock shows real time. On a busy machine, each sleep ends late, so the
-/// clock runs slow. The load delays the timers of the daemons by the same amount. So a duration that is measured with this clock does not
-/// depend on the machine's load.
+/// clock runs slow. The load delays the timers of the daemons by the same amount. So a duration measured with this clock does not depend on
+/// the machine's load.
 struct Beat {
     count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -288,7 +288,7 @@ impl Drop for Project {
                 kill(pid);
             }
         }
-        // Tasks continue when their daemon ends. So kill the tasks, and remove their control groups.
+        // Tasks outlive their daemon, so kill them too, and remove their control groups.
         for instance in self.instances() {
             let _ = agent::drivers::runner::end_recorded(&instance.join("data/tasks"), Duration::ZERO);
         }
@@ -312,8 +312,8 @@ pub fn is_running(pid: u32) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// How many times slower than an idle machine the test machine may be. Tests state how long a step takes on an idle machine, and
-/// [`wait_until`] waits this many times as long. Tests print the times that they measure, but do not fail because of them.
+/// The factor by which the test machine may be slower than an idle one. Tests state how long a step takes on an idle machine, and
+/// [`wait_until`] multiplies that time by this factor. Tests print the times that they measure, but do not fail because of them.
 pub const SLOWER: u32 = 10;
 
 /// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics with a message that contains `what` and

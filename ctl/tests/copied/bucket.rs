@@ -1,4 +1,4 @@
-//! Tests copies (backups) of volumes in an S3 bucket, which the Python library moto simulates.
+//! Tests storing copies (backups) of volumes in an S3 bucket. The Python library moto simulates S3.
 //! Request signatures are not checked here, because moto miscalculates the signature of a request that lists a folder.
 //! `sigv4-ec2/tests/cloud/s3.rs` tests the signatures.
 

@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Finds the processes, on all nodes, whose command line contains `word`. Returns the node's address and the process id for each.
+/// Searches all nodes for processes whose command line contains `word`. Returns the node's address and the process id for each.
 fn processes(project: &Project, word: &str) -> Vec<(String, u32)> {
     let all = fs::read_dir("/proc").into_iter().flatten().flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
     let named = all.filter(|pid: &u32| text(&fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default()).contains(word));
@@ -111,10 +111,10 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         };
         let left = lines(&old);
         assert!(fs::read(result.join("photo")).is_ok_and(|found| found == photo), "round {round}: the large file differs");
-        assert!(lines(&result).starts_with(if work == "move" { &left } else { &before }), "round {round}: writes are lost");
+        assert!(lines(&result).starts_with(if work == "move" { &left } else { &before }), "round {round}: writes were lost");
         [&old, &new, &result].into_iter().for_each(|volume| check_numbers(volume));
         settle(&project);
-        assert!(new == old || lines(&old) == left, "round {round}: a second task writes to the old volume");
+        assert!(new == old || lines(&old) == left, "round {round}: no task may write to the old volume any more");
         let (hit, took) = (!copying.is_empty(), began.elapsed());
         println!("{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); success: {has_worked}; {took:.1?}");
     }

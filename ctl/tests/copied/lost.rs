@@ -1,4 +1,4 @@
-//! Tests the volume option `on_loss`, which replaces the volume of a lost node with the volume's newest copy (backup).
+//! Tests the volume option `on_loss`, which restores a volume from its newest copy (backup) when its node is lost.
 //! In this test, the daemon on the volume's node hangs, but the service's task keeps running. The runner must end this task before the
 //! cluster replaces the volume. Otherwise two tasks would write at the same time.
 
@@ -32,7 +32,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     let began = Instant::now();
     let is_replaced = || {
         let is_replaced = project.status().is_some_and(|status| status["volumes"][0]["number"].as_u64() > number.as_u64());
-        assert!(!is_replaced || !is_running(task.pid), "the old task still runs");
+        assert!(!is_replaced || !is_running(task.pid), "the old task must end before the volume is replaced");
         is_replaced
     };
     wait_until(SOON, "the copy to take the place of the volume", is_replaced, || project.tell());
@@ -40,13 +40,13 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     let (new, left) = (folder_of(&project, "data"), fs::read(old.join("a")).expect("the old volume has the file"));
     let length = || fs::metadata(new.join("a")).expect("the copy has the file").len();
     let copied = length();
-    wait_until(SOON, "the service to go on with the copy", || length() > copied, || project.tell());
+    wait_until(SOON, "the service to continue from the copy", || length() > copied, || project.tell());
 
-    // The node returns. Its data stays as it is, and no task uses it.
+    // Bring the node back. Its data must stay unchanged, and no task may use it.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.pid(&name(&instance)).into_iter().for_each(|pid| signal("-CONT", pid));
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());
     assert!(project.tasks("db")[0].node != task.node && project.ok(&["volume", "ls"]).contains("a copy has taken its place"));
-    assert!(fs::read(old.join("a")).is_ok_and(|now| now == left), "the old volume has changed");
+    assert!(fs::read(old.join("a")).is_ok_and(|now| now == left), "the old volume must not change");
 }

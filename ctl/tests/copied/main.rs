@@ -33,7 +33,7 @@ export function configure(cluster) {
 }
 "#;
 
-/// Returns the numbers of lines in the files `a` and `b` of the running service.
+/// Returns the line counts of the files `a` and `b` of the running service.
 fn written(project: &Project) -> Option<(usize, usize)> {
     let task = project.tasks("db").pop().filter(|task| task.pid != 0)?;
     let lines = |name: &str| fs::read_to_string(format!("/proc/{}/root/data/{name}", task.pid)).ok().map(|text| text.lines().count());
@@ -64,7 +64,7 @@ fn declare(project: &Project, options: &str) {
     project.ok(&["apply", "--yes"]);
 }
 
-/// Runs a command that must fail with these words.
+/// Runs a command that must fail with an error that contains `words`.
 fn fails(project: &Project, args: &[&str], words: &str) {
     let output = project.disco(args);
     assert!(!output.status.success() && text(&output.stderr).contains(words), "{args:?}: {}", text(&output.stderr));
@@ -120,9 +120,9 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     wait_until(SOON, "the cluster to notice that the node is lost", is_lost, || project.tell());
     project.ok(&["volume", "restore", "data", "--yes"]);
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);
-    wait_until(SOON, "the service to go on with the copy", goes_on, || project.tell());
+    wait_until(SOON, "the service to continue from the copy", goes_on, || project.tell());
 
-    // The node returns. It still has the old volume, but no task uses that volume.
+    // Bring the node back. It still has the old volume, but no task may use it.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());

@@ -21,7 +21,7 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     wait_until(SOON, "the program to write", || old.join("z").exists(), || project.tell());
     let began = Instant::now();
     project.ok(&["volume", "backup", "data"]);
-    assert!(began.elapsed().as_millis() > 2_700, "the data is written and read back at the declared rate");
+    assert!(began.elapsed().as_millis() > 2_700, "writing and reading back the data must respect the declared rate");
     exec.kill().and_then(|()| exec.wait()).expect("it is a child of this process");
     project.ok(&["volume", "restore", "data", "--as", "seen"]);
     let seen = folder_of(&project, "seen");

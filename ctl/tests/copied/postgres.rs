@@ -1,5 +1,5 @@
-//! Tests copies (backups) of the volume of a PostgreSQL container under load. If the cluster pauses the service for the copy, every copy
-//! must be consistent. Without the pause, some copy must be broken.
+//! Tests copies (backups) of a PostgreSQL volume while the database is under load. If the cluster pauses the service for the copy, every
+//! copy must be consistent. Without the pause, at least one copy must be broken.
 
 use crate::{
     SOON,
@@ -26,8 +26,8 @@ export function configure(cluster) {
 }
 "#;
 
-/// Four clients transfer money. They also request frequent checkpoints. So as many checkpoints happen during this short copy as during the
-/// long copy of a large database.
+/// Four clients transfer money. They also request frequent checkpoints, so that even this short copy spans as many checkpoints as a long
+/// copy of a large database would.
 const LOAD: &str = "echo 'checkpoint;' >/tmp/checkpoint; exec pgbench -n -c 4 -R 100 -T 100000 -b tpcb-like@10 -f /tmp/checkpoint@1";
 /// Starts PostgreSQL on a restored copy and compares the sums of four tables. Each transfer adds the same amount to all four tables, so the
 /// sums are equal in a consistent copy.
@@ -84,7 +84,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     // Treat a copy as broken only if PostgreSQL itself reports the problem, because `disco exec` may fail for other reasons.
     let is_answer = |why: &String| ["sound = ", "FATAL", "PANIC", "ERROR"].iter().any(|word| why.contains(word));
     let broken = (1..=40).find_map(|round| Some((round, try_copy(&project, &shared, copies + round).err().filter(is_answer)?)));
-    let (round, why) = broken.expect("40 copies without a pause are all sound");
+    let (round, why) = broken.expect("at least one of 40 copies without a pause must be broken");
     println!(
         "copy {round} without a pause was broken: {:?}",
         why.lines().find(|line| ["sound = ", "FATAL", "PANIC"].iter().any(|word| line.contains(word)))

@@ -107,7 +107,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     new.write("client.js", &client);
     fails(&new, &["bootstrap", "--yes"], "`disco restore FILE` continues it");
     refused(&new, &restore, PASSPHRASE, "volume first has no copy");
-    assert!(new.tasks("cache").is_empty(), "a service must not get an empty volume unasked");
+    assert!(new.tasks("cache").is_empty(), "a service must not silently get an empty volume");
     new.ok(&["volume", "rm", "first", "--yes"]);
     typed(&new, &restore, PASSPHRASE);
 
@@ -119,7 +119,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     let web = new.tasks("web");
     assert!(
         web.len() == 2 && web[0].node != web[1].node,
-        "the backup counts, not this folder's cluster.js, and tasks are spread: {}",
+        "the replica count must come from the backup, not from this folder's cluster.js, and the tasks must be on different nodes: {}",
         new.tell()
     );
     assert_eq!((new.instances().len(), volumes(&new).len()), (2, 2), "{}", new.ok(&["volume", "ls"]));

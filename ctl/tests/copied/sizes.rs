@@ -34,7 +34,7 @@ fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     let (mut copy, lock) = (project.spawn(&["volume", "backup", "data"]), folder_of(&project, "data").with_file_name(".data.1.lock"));
     wait_until(SOON, "the copy to begin", || lock.exists(), || project.tell());
     declare(&project, r#"cluster.volume("data", { size: "32MiB" });"#);
-    assert!(folder_of(&project, "data").is_file(), "`disco apply` waits for the change");
+    assert!(folder_of(&project, "data").is_file(), "`disco apply` must wait for the change");
     let lines = goes_on(&project, 32, lines);
     assert_eq!(project.status().expect("the cluster answers")["services"][0]["tasks"][0]["restarts"], 0, "{}", project.tell());
     assert!(copy.wait().is_ok_and(|status| status.success()), "{}", project.tell());

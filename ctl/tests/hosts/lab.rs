@@ -86,7 +86,7 @@ impl Lab {
         self.start(number);
     }
 
-    /// Checks that the machine has no files, no user and no process of Disco. Tests call this for machines that must not be nodes.
+    /// Checks that Disco has left no files, users or processes on the machine. Tests call this for machines that must not be nodes.
     pub fn is_clean(&self, number: usize) {
         let look = "ls -d /etc/disco /var/lib/disco* /usr/local/lib/disco /usr/local/bin/* /etc/systemd/system/disco* 2>/dev/null; id -un disco 2>/dev/null; \
                     for exe in /proc/[0-9]*/exe; do readlink $exe; done | grep discod";

@@ -31,8 +31,7 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     lab.are_nodes(1);
     ends(&lab, 1);
 
-    // The machine has a user `disco` that Disco did not create. Disco must not run the node as this user, log in as this user, or remove
-    // the user.
+    // Create a user `disco` by hand. Disco must not run the node as this user, log in as this user, or remove the user.
     lab.machine_ok(&["run", "m1", "useradd", "--create-home", "disco"]);
     write_one(1, "admin", Some(lab.host_key(1)));
     let words = lab.refused(&["bootstrap", "--yes"]);
@@ -46,12 +45,12 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     assert!(lab.machine(&["run", "m1", "sh", "-c", unit::REMOVAL]).status.success());
     assert_eq!(lab.machine_ok(&["run", "m1", "id", "-un", "disco"]), "disco\n");
 
-    // hosts.js has no host key for this machine. `disco` does not log in, and prints the key that the machine shows.
+    // hosts.js has no host key for this machine. `disco` must refuse to log in, and print the key that the machine presents.
     write_one(2, "root", None);
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains("is unknown; it has SHA256:"), "{words}");
 
-    // Now the host key is in known_hosts, under a hashed name, and the user's key is in an ssh-agent.
+    // Put the host key into known_hosts, under a hashed name, and the user's key into an ssh-agent.
     let ssh = lab.folder.path().join(".ssh");
     fs::create_dir(&ssh).expect("this test made the folder");
     fs::write(ssh.join("known_hosts"), format!("{} {}\n", lab.address(2), lab.host_key(2))).expect("this test made the folder");
@@ -71,8 +70,8 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     assert!(output.status.success(), "{}", text(&output.stderr));
     lab.is_clean(2);
 
-    // Now hosts.js has only a name. The SSH configuration has the address, the user, an RSA key and a host to jump through. `disco` can use
-    // an RSA key only through an agent.
+    // Now hosts.js has only a name. The SSH configuration has the address, the user, an RSA key and a jump host. `disco` can use an RSA key
+    // only through an agent.
     let rsa = ssh.join("work");
     let made = Command::new("ssh-keygen").args(["-q", "-t", "rsa", "-b", "2048", "-N", "", "-f"]).arg(&rsa).status();
     assert!(made.expect("ssh-keygen runs").success());
@@ -109,7 +108,7 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     agent.add(&rsa);
     let output = as_configured(&["bootstrap", "--yes"], Some(&agent));
     assert!(output.status.success(), "{}\n{}", text(&output.stderr), lab.tell());
-    assert_eq!(lab.nodes("ready"), [format!("{}:5080", lab.address(2))], "the other nodes do not know the name `pi`");
+    assert_eq!(lab.nodes("ready"), [format!("{}:5080", lab.address(2))], "the node must use its real address, not the alias `pi`");
     let output = as_configured(&["destroy", "--yes"], Some(&agent));
     assert!(output.status.success(), "{}", text(&output.stderr));
     lab.is_clean(2);

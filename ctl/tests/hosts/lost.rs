@@ -1,4 +1,4 @@
-//! Tests how a user recovers a cluster on existing machines after its project folder was lost, or after its machines got new addresses.
+//! Tests how a user recovers a `hosts` cluster after its project folder was lost, or after its machines got new addresses.
 
 use crate::common::input::{PASSPHRASE, with_line};
 use crate::common::wait_until;
@@ -46,8 +46,8 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
             (1..=2).for_each(|number| drop(lab.machine_ok(&["run", &format!("m{number}"), "systemctl", "stop", "disco"])));
         }
         let words = lab.ok(&["bootstrap", "--yes"]);
-        assert_eq!(words.matches("and has this address now").count(), moved.len(), "{words}");
-        assert!(!words.contains("cannot log in"), "the former addresses are of no interest: {words}");
+        assert_eq!(words.matches("its node has moved here from").count(), moved.len(), "{words}");
+        assert!(!words.contains("cannot log in"), "`disco` must not try the former addresses: {words}");
         let mut listed: Vec<String> = (1..=2).map(|number| format!("{}:5080", lab.listed(number))).collect();
         listed.sort();
         wait_until(SOON, "the nodes at their new addresses", || lab.nodes("ready") == listed, || lab.tell());

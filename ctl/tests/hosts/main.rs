@@ -40,7 +40,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     assert!(!words.contains("installed"), "the second bootstrap must have nothing to do: {words}");
     println!("again in {:.1?}", began.elapsed());
 
-    // One machine loses its disk, and therefore also its host key.
+    // Wipe one machine's disk, which also gives it a new host key.
     lab.machine_ok(&["remove", "m2"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     lab.start(2);
@@ -51,7 +51,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["bootstrap", "--yes"]);
     lab.are_nodes(3);
 
-    // All machines lose their power.
+    // Cut the power of all machines.
     for number in 1..=3 {
         lab.machine_ok(&["stop", &format!("m{number}")]);
     }
@@ -65,8 +65,8 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["scale", "3"]);
     lab.are_nodes(3);
 
-    // One machine is off. `disco bootstrap` fails with an error that names this machine. The machine's node comes back by itself once the
-    // machine is on.
+    // Turn one machine off. `disco bootstrap` must fail with an error that names this machine. Once the machine is on again, its node must
+    // come back by itself.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     let words = lab.refused(&["bootstrap", "--yes"]);
@@ -114,8 +114,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.ok(&["bootstrap", "--yes"]);
     lab.ok(&["kv", "set", "kept", "yes"]);
 
-    // The first machine is empty now, the others are off, and this folder has no certificate. So `disco bootstrap` cannot find out that the
-    // cluster exists. It must fail and not create a second cluster.
+    // Wipe the first machine, turn the others off, and delete this folder's certificate. Now `disco bootstrap` cannot tell that the cluster
+    // exists. It must fail and not create a second cluster.
     lab.machine_ok(&["remove", "m1"]);
     lab.start(1);
     lab.write_scripts();
@@ -138,8 +138,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.are_nodes(3);
     assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n", "the cluster must be the same");
 
-    // One machine is gone for good. `disco scale` removes its node and reports that it cannot log in to the machine. A second `disco scale`
-    // does not wait for the machine either.
+    // Simulate a machine that is gone for good. `disco scale` must remove its node and report that it cannot log in. A second `disco scale`
+    // must not wait for the machine either.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     for _ in 0..2 {
@@ -221,7 +221,7 @@ fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     lab.ok(&["upgrade", "--back"]);
     assert_eq!(look(), (digest(&older), processes), "the processes must be the same");
 
-    // Change the machine as if an earlier release had installed it: the daemon starts the tasks, as its own user.
+    // Make the machine look as if an earlier release had installed it: the daemon itself starts the tasks, as its own user.
     lab.machine_ok(&["run", "m1", "sh", "-c", FORMER]);
     let shows = |command: &str, words: &str| {
         let output = lab.disco(&[command]);

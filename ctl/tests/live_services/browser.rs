@@ -45,7 +45,7 @@ impl Drop for Server {
     }
 }
 
-/// Chromium without a window, which ChromeDriver controls (<https://www.w3.org/TR/webdriver2/>).
+/// A headless Chromium, controlled through ChromeDriver (<https://www.w3.org/TR/webdriver2/>).
 struct Browser {
     driver: Server,
     session: String,
@@ -115,7 +115,7 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     for text in ["example", "healthy", "3 nodes", "chatty", "2 of 2 healthy", "<img id=evil src=x> hello"] {
         wait_until(SOON, &format!("`{text}` on the page"), || shown(text), || browser.eval("document.body.innerText").to_string());
     }
-    assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "text of the cluster is no HTML");
+    assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "log lines must not be interpreted as HTML");
     assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "one link");
     for (width, scheme, back) in
         [(1360, "light", "rgb(245, 245, 248)"), (1360, "dark", "rgb(19, 19, 26)"), (390, "dark", "rgb(19, 19, 26)")]
@@ -124,7 +124,7 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
         wait_until(SOON, "the colours", || browser.eval("getComputedStyle(document.body).backgroundColor") == back, String::new);
         browser.eval("dispatchEvent(new Event('resize'))");
         let fits = browser.eval("document.documentElement.scrollWidth <= innerWidth");
-        assert_eq!(fits, true, "the page fits into {width} points");
+        assert_eq!(fits, true, "the page must fit into {width} points");
         browser.picture(&format!("{width}-{scheme}"));
     }
     // The page's URL contains a random part, which other programs on this machine do not know. A request without that part must fail.

@@ -1,4 +1,4 @@
-//! Applies the examples of docs/scripting.md one after the other to a real node.
+//! Applies each example in docs/scripting.md to a real node, one after the other.
 
 use crate::common::{Project, text, wait_until};
 use std::{fs, io::Write as _, process::Stdio, time::Duration};

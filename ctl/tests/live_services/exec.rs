@@ -31,7 +31,7 @@ fn run(mut command: Command, input: &str) -> Output {
     output
 }
 
-/// Sends back each line, on any number of connections at the same time.
+/// A server that echoes each line, and handles any number of connections at once.
 const ECHO: &str = r#"use IO::Socket::INET; $SIG{CHLD} = "IGNORE";
 my $listener = IO::Socket::INET->new(LocalAddr => $ENV{DISCO_ADDRESS}, LocalPort => $ENV{PORT}, Listen => 64, ReuseAddr => 1) or die "$@";
 while (1) { my $caller = $listener->accept or next; if (!fork) { $caller->autoflush(1); print $caller $_ while <$caller>; exit } close $caller }"#;

@@ -40,7 +40,7 @@ fn a_program_runs_in_a_new_task_of_a_service_which_is_removed_afterwards() {
     };
     let (code, out, err) = run(&["app", "--", "sh", "-c", "cat; echo $MODE; pwd; exit 4"]);
     assert_eq!((code, out.as_str()), (Some(4), "input\ntest\n/tmp\n"), "{err}");
-    assert_eq!(run(&["app"]).1, "test\n", "the service's own command");
+    assert_eq!(run(&["app"]).1, "test\n", "without arguments, the service's own command must run");
     let (code, _, err) = run(&["app", "no-such-program"]);
     assert!(code == Some(1) && err.contains("no-such-program"), "{err}");
     assert!(run(&["apq"]).2.contains("did you mean `app`?"));
@@ -65,7 +65,7 @@ fn a_job_runs_once_and_a_run_of_a_schedule_can_be_begun_by_hand() {
     kill(pid);
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "the status after the restart", is_done, || project.tell());
-    assert_eq!(count(), 1, "neither the same declaration nor a restart runs it again");
+    assert_eq!(count(), 1, "neither a repeated apply nor a node restart may run the job again");
 
     let backup = "cluster.service('backup', { command: ['sh', '-c', 'echo saving; exit $(cat code)'], cwd: FOLDER, schedule: { cron: '0 3 1 1 *', zone: 'Europe/Berlin' } })";
     declare(&project, &format!("{job}; {}", backup.replace("FOLDER", &format!("'{}'", project.path().display()))));
@@ -87,6 +87,6 @@ fn a_job_runs_once_and_a_run_of_a_schedule_can_be_begun_by_hand() {
         let problem = text(&project.disco(&["status"]).stdout).contains("failed: exit code 3\n");
         assert_eq!(problem, !failure.is_null(), "{}", project.tell());
     }
-    assert!(project.ok(&["logs", "backup"]).matches("saving").count() == 2, "each run has a log");
+    assert!(project.ok(&["logs", "backup"]).matches("saving").count() == 2, "each run must have a log");
     project.ok(&["destroy", "--yes"]);
 }

@@ -31,7 +31,7 @@ fn up() -> Project {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
     let tasks = project.answering_tasks("hello");
-    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after bootstrap, three tasks answer, each on a node of its own: {tasks:?}");
+    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after the bootstrap, three tasks must answer on three nodes: {tasks:?}");
     project
 }
 
@@ -174,8 +174,8 @@ impl Drop for Monitor {
     }
 }
 
-/// Counts the copies that answer now. The cluster may replace a copy after this function has listed it, but before the function has sent
-/// its request. So if too few copies answer, the function counts again until the list of copies stops changing.
+/// Counts the copies that answer now. A copy may be replaced after it is listed here but before it gets the request. So if too few copies
+/// answer, the function counts again until the list of copies stops changing.
 fn answering_now(project: &Project) -> usize {
     let (mut best, mut before) = (0, Vec::new());
     loop {
@@ -204,7 +204,7 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
     project.wait_for_tasks("hello", 5, SOON);
     assert_eq!(nodes_of(&project.tasks("hello")).len(), 3, "five tasks must be spread over three nodes");
     let planned = project.disco(&["plan"]);
-    assert_eq!(planned.status.code(), Some(2), "`plan` shows that a person scaled the service");
+    assert_eq!(planned.status.code(), Some(2), "`disco plan` must show that the service was scaled by hand");
     assert!(text(&planned.stdout).contains("5 (by hand) -> 3"), "{}", text(&planned.stdout));
     project.ok(&["apply", "--yes"]);
     project.wait_for_tasks("hello", 3, SOON);
@@ -233,7 +233,8 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
         let listens = format!("{} listens on", task.id);
         assert!(logs.contains(&listens), "`{listens}` is not in:\n{logs}");
     }
-    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. It only says that there is no log of it.
+    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. The error only says that there is no log for
+    // that task.
     for how in [vec!["logs", "hello", "--task", "999"], vec!["logs", "hello", "--task", "hello.999", "-f"]] {
         let refused = project.disco(&how);
         let said = text(&refused.stderr);

@@ -103,8 +103,8 @@ impl<'a> Project<'a> {
         Project { cloud, folder, disco: env!("CARGO_BIN_EXE_disco").into() }
     }
 
-    /// Makes the project use this `disco` executable instead of the one that was built with the test. It uses the `discod` in the same
-    /// folder.
+    /// Makes the project use this `disco` executable instead of the one that was built with the test. That executable uses the `discod`
+    /// next to it.
     pub fn with(self, disco: &Path) -> Project<'a> {
         Project { disco: disco.to_owned(), ..self }
     }
@@ -197,7 +197,7 @@ impl<'a> Project<'a> {
         self.cloud.client().describe_addresses(&self.ours()).expect("EC2 answers")
     }
 
-    /// Numbers of instances, security groups, key pairs and addresses of this cluster.
+    /// Counts this cluster's instances, security groups, key pairs and addresses.
     pub fn resource_counts(&self) -> [usize; 4] {
         let client = self.cloud.client();
         let groups = client.describe_security_groups(&[], &self.ours()).expect("EC2 answers").len();

@@ -1,9 +1,9 @@
-//! Kills the leader while it launches a machine. The next leader must not launch a second machine, which would cost money.
+//! Kills the leader while it launches a machine. The next leader must not launch a duplicate, because that would cost money.
 
 use crate::cloud::{Cloud, Project};
 use std::{collections::BTreeSet, time::Duration};
 
-/// Time limit for one step, on a machine that is ten times slower than an idle one.
+/// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
 
 #[test]

@@ -16,7 +16,7 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(said.contains(&format!("disco bootstrap --yes --take-over {id}")), "{said}");
     let said = project.refused(&["bootstrap", "--yes", "--take-over", "0000000000000007"]);
     assert!(said.contains(&format!("it has {id}")), "{said}");
-    assert!(!project.disco_folder().exists(), "the person can still choose another name");
+    assert!(!project.disco_folder().exists(), "the user must still be able to choose another name");
 
     // `disco` checks the machine's identity: it sends a secret challenge through EC2 Instance Connect, and the machine must return it. Here
     // the proxy drops the challenge. So the machine cannot answer, just like an attacker at the machine's address.
@@ -26,9 +26,9 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(!project.ssh_is_open_to_all() && !project.disco_folder().join("admin.crt").exists());
     assert!(project.refused(&["destroy", "--yes"]).contains("ends no machine"));
     project.ok(&["bootstrap", "--yes"]);
-    assert_eq!((project.ready(), cloud.instances().len()), (1, 1), "a takeover launches nothing, although client.js wants three nodes");
+    assert_eq!((project.ready(), cloud.instances().len()), (1, 1), "a takeover must launch nothing, although client.js wants three nodes");
 
-    // The next bootstrap runs all steps of client.js, as it does if the cluster is not healthy.
+    // Make the next bootstrap run all steps of client.js, as it would for an unhealthy cluster.
     project.write("client.js", &project.read("client.js").replace("await cluster.healthy()", "false").replace("scale(3)", "scale(2)"));
     let said = project.ok(&["bootstrap", "--yes"]);
     assert!(said.contains("the cluster keeps its services") && !project.ssh_is_open_to_all(), "{said}");

@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than an idle one.
+/// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
 
 #[test]
@@ -47,7 +47,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         assert!(listed.lines().count() == 1 && path.trim().ends_with(digest), "{}: {listed}", instance.id);
     }
 
-    // A machine is terminated, but not by the cluster. The cluster must replace it.
+    // Terminate a machine directly through EC2. The cluster must replace it.
     let leader = project.leader().expect("the status could be read");
     let victim = project.instances().into_iter().find(|instance| instance.id != leader).expect("the cluster has three instances");
     cloud.client().terminate_instances(std::slice::from_ref(&victim.id)).expect("EC2 terminates the instance");
@@ -56,7 +56,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         ids.len() == 3 && !ids.contains(&victim.id) && project.ready_managers() == 3
     });
 
-    // The machine with the cluster's public address stops. The address must move, and the cluster must start the machine again.
+    // Stop the machine that has the cluster's public address. The address must move, and the cluster must start the machine again.
     let holder = || project.addresses().remove(0).instance;
     let first_holder = holder().expect("a machine has the address");
     cloud.client().stop_instances(std::slice::from_ref(&first_holder)).expect("EC2 stops the instance");
@@ -75,10 +75,10 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     // An election does not move the address. Each new leader asks EC2 where the address is.
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&project.leader().expect("the status could be read"));
-    project.until("a new leader has looked", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
+    project.until("a new leader asks EC2", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
     assert_eq!((holder(), cloud.seen("AssociateAddress").len()), (before, 0));
 
-    // A port was opened by hand. `disco plan` shows that, and `disco apply` closes the port.
+    // Open a port by hand. `disco plan` must report it, and `disco apply` must close it.
     let group = project.instances()[0].security_groups[0].clone();
     let anybody = Rule::tcp(22, Peer::Ipv4("0.0.0.0/0".into()));
     cloud.client().authorize_ingress(&group, &[anybody]).expect("EC2 opens the port");
@@ -174,7 +174,7 @@ fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
     for round in 0..rounds {
         let project = Project::new(&cloud);
         let began = Instant::now();
-        // The times at which the test kills the command are spread over the whole bootstrap, in mixed order.
+        // Across the rounds, spread the kills over the whole bootstrap, in mixed order.
         let moment = longest.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
         let mut first = project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
         let admin_certificate = project.disco_folder().join("admin.crt");

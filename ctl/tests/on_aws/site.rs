@@ -1,8 +1,8 @@
 //! Tests the example `site` as its visitors see it: by name, by HTTPS, and from another network.
 //!
 //! The test cloud and pebble, the certificate authority, run in their own network namespace, where ports 80 and 443 are free. The visitor
-//! runs in a second network namespace, and a veth pair (a virtual cable) connects the two. The function `road` takes the role of the
-//! internet: it forwards the visitor's connections to the cluster's public address.
+//! runs in a second network namespace, and a veth pair (a virtual cable) connects the two. The function `road` stands in for the internet:
+//! it forwards the visitor's connections to the cluster's public address.
 
 use crate::{
     SOON,
@@ -28,8 +28,8 @@ fn sh(script: &str, arguments: &[&str]) {
     assert!(done.expect("there is a shell").success(), "{script} {arguments:?}");
 }
 
-/// Returns whether this process runs in the cloud's network namespace. If it does not, this function first runs the test in a child process
-/// in such a namespace, and panics if the test fails there.
+/// Returns whether this process runs in the cloud's network namespace. If not, first reruns the test in a child process inside a new
+/// namespace, and panics if it fails there.
 fn inside() -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;

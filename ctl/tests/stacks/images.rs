@@ -106,7 +106,7 @@ fn pack(folder: &Path, to: &Path) {
     assert!(packed.is_ok_and(|status| status.success()), "tar packs {}", folder.display());
 }
 
-/// The only layer of an archive in the form of `docker save`.
+/// The only layer of an archive in the `docker save` format.
 fn layer_of(archive: &Path) -> Blob {
     let tar = |flags: &str, file: &str| {
         let output = Command::new("tar").arg(flags).arg(archive).arg(file).output().expect("tar starts");

@@ -180,7 +180,7 @@ fn nine_stacks_run_together_as_their_files_promise() {
     note("images are in the cluster");
     let refused = text(&stacks.project.disco(&["apply", "--yes"]).stderr);
     assert!(refused.contains("the variable FLOWS_KEY is required: set FLOWS_KEY to a long random text"), "{refused}");
-    assert!(stacks.project.status().is_some_and(|status| status["services"] == serde_json::json!([])), "nothing is started");
+    assert!(stacks.project.status().is_some_and(|status| status["services"] == serde_json::json!([])), "no service may be started");
     stacks.project.write(".env", "FLOWS_KEY=a-long-random-text\n");
     let warnings = text(&stacks.project.disco(&["plan"]).stderr);
     assert!(warnings.lines().any(|line| line.starts_with("warning: media.yaml") && line.contains("MEDIA_URL")), "{warnings}");
@@ -198,7 +198,7 @@ fn nine_stacks_run_together_as_their_files_promise() {
     note("the cluster is gone");
 }
 
-/// Kills everything on the node of a volume. The node comes back with its data.
+/// Kills all processes on a node that has a volume. The node must come back with its data.
 fn a_killed_node_loses_nothing(stacks: &Stacks) {
     let task = stacks.project.tasks("vault-vault").pop().expect("it runs");
     kill_together(&stacks.project.processes_of(&task.address));
@@ -210,8 +210,8 @@ fn a_killed_node_loses_nothing(stacks: &Stacks) {
     wait_until(SOON, "both workers to run again", || workers() == 2, || stacks.project.tell());
 }
 
-/// Permanently kills the node of one task of the service `flows-worker`. A new task must start on another node, even if the stack's
-/// database was on the killed node.
+/// Permanently kills a node that runs a `flows-worker` task. A new task must start on another node, even if the stack's database was on the
+/// killed node.
 fn workers_of_a_lost_node_start_elsewhere(stacks: &Stacks) {
     let project = &stacks.project;
     project.wait_for_managers(3, SOON);

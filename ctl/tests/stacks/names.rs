@@ -27,8 +27,7 @@ pub fn names_are_answered(stacks: &Stacks) {
     // node, and not from a loopback address.
     assert!(!log.contains("from 127."), "{log}");
 
-    // The machine and the other stacks send their queries to a second DNS server. The stack's public port 53 must not intercept these
-    // queries.
+    // Query a second DNS server, both from the machine and from another stack. The stack's public port 53 must not intercept these queries.
     let server = other_server().expect("port 53 of this machine is free").to_string();
     let answer = udp(&server, 53, &question("printer.home")).expect("an answer for the node");
     assert!(answer.ends_with(&ELSEWHERE), "{answer:?}");

@@ -1,4 +1,4 @@
-//! Checks the stacks (Compose files) that have several services that depend on each other.
+//! Checks the stacks (Compose files) with several interdependent services.
 
 use crate::{
     SOON, Stacks,
@@ -7,7 +7,7 @@ use crate::{
 use std::{collections::BTreeSet, fs, path::Path};
 
 pub fn blog_finds_its_database_again(stacks: &Stacks) {
-    stacks.all_show(8082, "/", "the way to the installer", |page| page.status == 302 && page.head.contains("/wp-admin/install.php"));
+    stacks.all_show(8082, "/", "a redirect to the installer", |page| page.status == 302 && page.head.contains("/wp-admin/install.php"));
     stacks.post(8082, "/wp-admin/install.php", "My site");
     stacks.all_contain(8082, "/", "My site");
     // Only the services of this stack can use the name `db`.
@@ -21,7 +21,7 @@ pub fn blog_finds_its_database_again(stacks: &Stacks) {
     let (site, node) = (stacks.pids("blog-site"), stacks.project.tasks("blog-db")[0].node.clone());
     stacks.pids("blog-db").into_iter().for_each(kill);
     stacks.all_contain(8082, "/", "My site");
-    assert_eq!((stacks.pids("blog-site"), &stacks.project.tasks("blog-db")[0].node), (site, &node), "only the database starts again");
+    assert_eq!((stacks.pids("blog-site"), &stacks.project.tasks("blog-db")[0].node), (site, &node), "only the database may restart");
 }
 
 pub fn code_logs_in_with_its_password(stacks: &Stacks) {
@@ -31,7 +31,7 @@ pub fn code_logs_in_with_its_password(stacks: &Stacks) {
         let stream = std::net::TcpStream::connect((address.as_str(), 2222));
         stream.and_then(|mut stream| std::io::Read::read_exact(&mut stream, &mut greeting)).is_ok_and(|()| greeting == *b"SSH-2.0-")
     };
-    assert!(stacks.addresses.iter().all(greeting), "port 2222 speaks SSH");
+    assert!(stacks.addresses.iter().all(greeting), "port 2222 must speak SSH");
     let login = |password: &str| format!("PGPASSWORD='{password}' psql -h database -U code -d code -tAc 'SELECT 1'");
     assert!(stacks.fails("code-forge", &login("wrong")).contains("password authentication failed"));
     assert_eq!(stacks.output("code-forge", &login("four$five")), "1");
@@ -56,7 +56,7 @@ pub fn gateway_follows_its_routes(stacks: &Stacks) {
                 + &stacks.project.ok(&["logs", "gateway-hello", "--times"])
                 + &stacks.project.ok(&["link", "why", "gateway-proxy", "gateway-hello"])
         };
-        assert!(page.contains("Hostname: "), "a copy that was killed gets no request: {page}\n{}", tell());
+        assert!(page.contains("Hostname: "), "a killed copy must get no requests: {page}\n{}", tell());
     }
 
     let routes = stacks.project.path().join("gateway/routes.yml");
@@ -70,16 +70,16 @@ pub fn files_are_shared(stacks: &Stacks) {
     stacks.all_contain(8083, "/status.php", "\"installed\":true,\"user\":\"admin\"");
     stacks.all_contain(8083, "/jobs", "ran on ");
     let node = |service: &str| stacks.project.tasks(service)[0].node.clone();
-    assert_eq!(node("files-cloud"), node("files-jobs"), "both use one volume");
+    assert_eq!(node("files-cloud"), node("files-jobs"), "services that share a volume must run on the same node");
     stacks.output("files-cache", "redis-cli SET kept 1");
     stacks.project.ok(&["service", "restart", "files-cache"]);
     assert_eq!(
         stacks.output("files-cache", "until redis-cli PING >/dev/null 2>&1; do sleep 0.1; done; redis-cli GET kept"),
         "",
-        "the cache has no volume"
+        "the cache has no volume, so a restart must empty it"
     );
     let volumes = stacks.project.ok(&["volume", "ls"]);
-    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume binds the cache to a node: {volumes}");
+    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume may bind the cache to a node: {volumes}");
     // Check that the cluster uses the `stop_grace_period` of `db`: change the value in the file, and `disco plan` must show the old and new
     // timeouts.
     let file = stacks.project.path().join("files.yaml");
@@ -91,7 +91,7 @@ pub fn files_are_shared(stacks: &Stacks) {
         "{plan}"
     );
     stacks.project.write("files.yaml", &text);
-    // The proxy is in the network `front`. Of this stack, only `cloud` is in that network, too.
+    // The proxy is in the network `front`. The only service of this stack in that network is `cloud`.
     assert!(stacks.output("gateway-proxy", ". /stand-in/http.sh; get cloud:80 /").contains("files of admin"));
     stacks.fails("gateway-proxy", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
 }

@@ -19,7 +19,7 @@ pub(super) const PHASE: &str = "node-capped-at-16-mb";
 
 const CAP_BYTES: u64 = 16_000_000;
 const TOP: &str = "/sys/fs/cgroup";
-/// A node accepts sixteen connections while memory is short, so 64 are too many. The scenario does not check the rate of the requests,
+/// A node accepts only sixteen connections while memory is short, so 64 are too many. The scenario does not check the rate of the requests,
 /// because an emulated machine may be too slow for it.
 const PLAN: Plan = Plan { connections: 64, requests_per_second: 200, one_write_in: 4, value_bytes: 64, seconds: 20 };
 
@@ -69,7 +69,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     }
     if report.answered < ANSWERED_MIN {
         return Err(ScenarioError::WrongState(format!(
-            "the node stayed in its reduced mode: less than {ANSWERED_MIN} requests were answered: {report}; {}",
+            "the node stayed in its reduced mode: fewer than {ANSWERED_MIN} requests were answered: {report}; {}",
             group.counters()?
         )));
     }
@@ -110,7 +110,7 @@ impl Group {
         self.write("memory.max", &CAP_BYTES.to_string())
     }
 
-    /// A sentence with the kernel's counters: how often the group reached its limit, and how many of its processes were killed for that.
+    /// A sentence with the kernel's counters: how often the group reached its limit, and how many of its processes were killed as a result.
     fn counters(&self) -> Result<String, ScenarioError> {
         let path = self.0.join("memory.events");
         let events = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;

@@ -86,7 +86,7 @@ fn check_no_leftovers(cluster: &Cluster, tasks: &[u32]) -> Result<(), ScenarioEr
         let files = count_files(&folder);
         if files > FILES_MAX {
             return Err(ScenarioError::WrongState(format!(
-                "{files} files lie in the folder of {instance}, at most {FILES_MAX} belong there"
+                "the folder of {instance} contains {files} files, but at most {FILES_MAX} are allowed"
             )));
         }
     }

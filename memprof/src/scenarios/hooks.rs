@@ -6,7 +6,7 @@ use std::{path::Path, time::Instant};
 
 pub(super) const PHASE: &str = "repeated-hooks";
 
-/// How many functions are called when the key changes once.
+/// How many functions are called for each change of the key.
 const AT_ONCE: usize = 50;
 /// The number of warm-up calls before the first measurement. After them, caches and free lists are full.
 /// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's state remembers. 260 clients were

@@ -11,7 +11,7 @@ use std::{
 
 pub(super) const PHASE: &str = "joins-and-leaves";
 
-/// By default, a cluster may launch ten nodes within an hour. The first three nodes leave room for seven joins.
+/// By default, a cluster may launch ten nodes per hour. After the first three nodes, that leaves seven launches for joins.
 const JOINS_IN_CI: usize = 7;
 /// The number of launches to allow in addition to the measured joins: three for the first nodes, and the rest for replacements.
 const LAUNCHES_RESERVE: usize = 7;

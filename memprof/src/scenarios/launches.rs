@@ -39,7 +39,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let first = cluster.leader()?;
     let instance = first.instance.clone().unwrap_or_default();
     let folder = cluster.dir().join(".disco/instances").join(&instance);
-    let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the EC2 replacement for", &folder, &error))?;
+    let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the fake EC2 service for", &folder, &error))?;
 
     // Restart the node with the `aws` provider, which sends its requests to the fake EC2 service.
     cluster.kill_if_owned(cluster.process_of(&first)?);
@@ -67,7 +67,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 
     let seen = while_scaling(&cluster, NODES)?;
     if ec2.launched() != NODES {
-        return Err(ScenarioError::WrongState(format!("{} machines were asked for, not {NODES}", ec2.launched())));
+        return Err(ScenarioError::WrongState(format!("{} machines were launched, expected {NODES}", ec2.launched())));
     }
     let leader = seen.into_iter().filter(|(who, _, _)| *who == instance);
     let note = format!("{} machines at once", NODES - 1);

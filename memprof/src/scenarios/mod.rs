@@ -89,7 +89,7 @@ impl Scenario {
 
 const ATTEMPTS: usize = 3;
 
-/// How long a state may take to be reached. Disco promises 30 s on an idle machine, and this machine may be ten times slower.
+/// How long to wait for the cluster to reach a state. Disco promises 30 s on an idle machine, and this machine may be ten times slower.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// An idle process that is to be measured.
@@ -146,8 +146,8 @@ fn repeated(variable: &str, in_ci: usize) -> usize {
 }
 
 /// Returns the anonymous memory that a node keeps. This is the smallest sample within one second, which excludes the memory of work in
-/// progress. The function ignores samples with fewer processes than the others, because they are smaller only while a script executor is
-/// being replaced.
+/// progress. Samples with fewer processes than the others are ignored: they were taken while a script executor was being replaced, so they
+/// are too low.
 /// The footprint is less suitable for finding leaks, because it includes mapped code. The amount of mapped code varies with what ran in the
 /// last second, but it cannot leak.
 fn lowest(pid: u32) -> Result<u64, ScenarioError> {
@@ -187,7 +187,7 @@ fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).
         let idle = Sampler::start(pid).wait_for(WAIT_MAX, |sample| sample.scripts == 0);
-        idle.ok_or_else(|| ScenarioError::WrongState(format!("{who} does not come to rest within {} s", WAIT_MAX.as_secs())))?;
+        idle.ok_or_else(|| ScenarioError::WrongState(format!("{who} did not become idle within {} s", WAIT_MAX.as_secs())))?;
     }
     thread::sleep(REST);
     Ok(())

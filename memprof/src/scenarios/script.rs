@@ -62,7 +62,7 @@ pub(super) fn wait_for_key(cluster: &Cluster, key: &str, wanted: impl Fn(&str) -
         match seen {
             Ok(seen) if wanted(&seen) => return Ok(()),
             seen if Instant::now() > until => {
-                return Err(ScenarioError::WrongState(format!("key {key} is not as wanted after {} s: {seen:?}", WAIT_MAX.as_secs())));
+                return Err(ScenarioError::WrongState(format!("key {key} has the wrong value after {} s: {seen:?}", WAIT_MAX.as_secs())));
             }
             _ => thread::sleep(Duration::from_millis(5)),
         }

@@ -1,8 +1,8 @@
 //! Measures the transfer of a Raft snapshot. A follower is stopped while clients write more than the Raft log keeps. When the follower
 //! returns, the leader must send it the whole state as a snapshot.
 //!
-//! Together, the keys and values have nearly the largest size that is allowed. So this scenario shows about the largest amount of memory
-//! that a snapshot needs on the sending and the receiving node.
+//! The keys and values nearly fill the key-value store. So this scenario is close to the worst case for the memory that a snapshot needs on
+//! the sending and the receiving node.
 
 use super::{Outcome, ScenarioError, each_node};
 use crate::{

@@ -19,7 +19,7 @@ const ON_EACH: usize = 20;
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Connections that the callers of [`LINKED_JS`] open on each node.
+/// Connections that the `callers` tasks in [`LINKED_JS`] open on each node.
 const LINKS: u64 = 200;
 
 /// The most processes that a node may have: the daemon and its helpers. This limit detects a node that starts one helper per task.
@@ -98,7 +98,7 @@ fn measure(cluster: &Cluster, script: &str, phase: &'static str) -> Result<Vec<O
     let outcomes = each_node(cluster, &spread, WINDOW, |node| (phase, if node.leader { "leads".to_owned() } else { String::new() }))?;
     if let Some(outcome) = outcomes.iter().find(|outcome| outcome.measured.processes > PROCESSES_MAX) {
         return Err(ScenarioError::WrongState(format!(
-            "{} has {} processes of Disco for {ON_EACH} tasks",
+            "{} has {} Disco processes for {ON_EACH} tasks",
             outcome.who, outcome.measured.processes
         )));
     }

@@ -53,7 +53,7 @@ impl Port {
         closed.map_or("full".into(), |closed| closed.join(" "))
     }
 
-    /// Each line has the time in milliseconds, a connection, its action and, after `->`, what `step` must return.
+    /// Each line has the form `MILLISECONDS CONNECTION ACTION -> EXPECTED`, where `EXPECTED` is what `step` must return.
     fn play(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (step, expected) = line.split_once("->").unwrap_or((line, ""));

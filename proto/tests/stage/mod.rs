@@ -32,7 +32,7 @@ pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 impl Authority {
     fn new() -> Authority {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("ring makes keys");
-        let mut params = CertificateParams::new(Vec::new()).expect("no names to refuse");
+        let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Authority(CertifiedIssuer::self_signed(params, key).expect("signs itself"))
     }
@@ -70,7 +70,7 @@ pub fn run(test: impl AsyncFnOnce(Stage)) {
     };
     smol::block_on(executor.run(futures_lite::future::or(test(stage), async {
         smol::Timer::after(Duration::from_secs(60)).await;
-        panic!("the test takes longer than a minute");
+        panic!("the test took longer than a minute");
     })));
 }
 
@@ -133,7 +133,7 @@ impl Stage {
         self.channel_as(address, None, &self.cluster_ca, ChannelLimits::default())
     }
 
-    /// A client that shows a certificate of another authority.
+    /// A client that shows a certificate from another authority.
     pub fn with_certificate_of_other_ca(&self, address: SocketAddr) -> Channel {
         self.channel_as(address, Some(self.other_ca.identity()), &self.cluster_ca, ChannelLimits::default())
     }

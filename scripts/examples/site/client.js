@@ -5,7 +5,7 @@ export async function init() {
   const provider = await AwsProvider.init({
     name: "aws",
     region: ENV.AWS_REGION ?? "eu-central-1",
-    endpoint: ENV.AWS_ENDPOINT_URL_EC2, // if this is not set: Amazon's own server
+    endpoint: ENV.AWS_ENDPOINT_URL_EC2, // defaults to Amazon's own server
   });
   return new Cluster({ name: "site", provider });
 }

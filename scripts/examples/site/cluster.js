@@ -18,6 +18,6 @@ http.server.ThreadingHTTPServer((os.environ["DISCO_ADDRESS"], int(os.environ["PO
 `;
 
 export function configure(cluster) {
-  // Visitors get the page by HTTPS. The cluster orders the certificate as soon as the name leads to it.
+  // The page is served over HTTPS. The cluster orders the certificate as soon as the domain name points to the cluster.
   cluster.service("site", { command: ["python3", "-c", server], replicas: 2, ports: [8000], public: "example.org" });
 }

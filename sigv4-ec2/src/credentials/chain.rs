@@ -1,4 +1,4 @@
-//! Looks for credentials in several places, in the order of Amazon's own tools.
+//! Looks for credentials in several places, in the same order as Amazon's own tools.
 //!
 //! The chain uses the first place that has credentials. If these credentials are unusable, the chain returns an error. It does not try the
 //! next place, because that place may have the credentials of a different user.

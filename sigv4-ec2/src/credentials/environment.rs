@@ -31,7 +31,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// The variables of this process that this crate reads, except empty ones.
+    /// Copies the variables that this crate uses from the process's environment. Empty variables are skipped.
     pub fn of_process() -> Environment {
         NAMES.iter().filter_map(|name| Some((*name, env::var(name).ok()?))).collect()
     }

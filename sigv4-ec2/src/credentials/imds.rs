@@ -22,7 +22,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 const TOKEN_SECS: u64 = 21_600;
 /// User data has at most 16 KiB. All other answers are shorter.
 const ANSWER_BYTES_MAX: u64 = 32 << 10;
-/// The pause before a request to a busy service is repeated.
+/// How long to wait before retrying if the service is busy.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The metadata service of this machine.

@@ -11,7 +11,7 @@ pub use imds::Imds;
 
 use std::{fmt, io, path::PathBuf, time::SystemTime};
 
-/// An access key. `Debug` does not show its secret, and no public function returns it.
+/// An access key. Its secret is neither shown by `Debug` nor returned by any public function.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) key: String,
@@ -41,7 +41,7 @@ impl Credentials {
         self.expires
     }
 
-    /// Removes these secrets from a text: some services repeat a whole signed request in an error.
+    /// Removes these secrets from a text: some services echo the whole signed request in their error messages.
     pub(crate) fn hide_in(&self, text: &str) -> String {
         let hidden = |text: String, secret: &str| if secret.is_empty() { text } else { text.replace(secret, "(hidden)") };
         let text = hidden(text.to_owned(), &self.secret);

@@ -33,7 +33,7 @@ impl Profile {
         ] {
             let Some(text) = path.map(|path| read(&path)).transpose()?.flatten() else { continue };
             let found = sections(&text).into_iter().filter(|(heading, _)| {
-                // In `config`, only the default profile may lack the word `profile`.
+                // In `config`, only the heading of the default profile may omit the word `profile`.
                 *heading == headings[0] || (*heading == headings[1] && (headings[0] == headings[1] || name == "default"))
             });
             for (_, values) in found {

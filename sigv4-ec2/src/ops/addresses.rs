@@ -33,7 +33,7 @@ impl Client {
         Ok(address)
     }
 
-    /// Assigns an address to a machine. A machine that had the address before loses it. Returns the association's id.
+    /// Assigns an address to a machine. If another machine has the address, that machine loses it. Returns the association's id.
     ///
     /// # Errors
     /// EC2 refuses a machine that is still being launched or that has ended.

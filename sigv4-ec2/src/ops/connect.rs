@@ -3,12 +3,12 @@
 use crate::{Client, Error};
 
 impl Client {
-    /// Lets `user` log in to the instance with this key (a line of OpenSSH's format) for the next 60 seconds. Meanwhile, the instance's
+    /// Lets `user` log in to the instance with this key (one line in OpenSSH's format) for the next 60 seconds. Meanwhile, the instance's
     /// metadata service lists the key at `managed-ssh-keys/active-keys/USER/`. The SSH server reads it there if the image has the package
     /// `ec2-instance-connect`.
     ///
     /// # Errors
-    /// The instance does not run, or the caller lacks the permission `ec2-instance-connect:SendSSHPublicKey`.
+    /// The instance is not running, or the caller lacks the permission `ec2-instance-connect:SendSSHPublicKey`.
     pub fn send_ssh_public_key(&self, instance: &str, user: &str, key: &str) -> Result<(), Error> {
         let body = serde_json::json!({ "InstanceId": instance, "InstanceOSUser": user, "SSHPublicKey": key });
         self.tell_instance_connect("SendSSHPublicKey", &body.to_string())

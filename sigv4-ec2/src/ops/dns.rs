@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 
 const VERSION: &str = "2013-04-01";
 const NAMESPACE: &str = "https://route53.amazonaws.com/doc/2013-04-01/";
-/// The most record sets that one request lists. A name has far fewer: one for each type, unless a routing policy spreads requests over
-/// several sets.
+/// The maximum number of record sets that one request lists. A name has far fewer: one for each type, unless a routing policy spreads
+/// requests over several sets.
 const RECORD_SETS_MAX: u32 = 100;
 
 /// All values of one name and type.
@@ -23,10 +23,10 @@ pub struct RecordSet {
     pub values: Vec<String>,
 }
 
-/// A change of a zone.
+/// A change to a zone.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RecordChange {
-    /// Refused if the name has a set of this type.
+    /// Refused if the name already has a set of this type.
     Create(RecordSet),
     /// Creates the set, or replaces the one that is there.
     Upsert(RecordSet),
@@ -70,7 +70,7 @@ impl Client {
         Ok(sets)
     }
 
-    /// Makes all of these changes or none. Returns the id of the change, for [`Client::is_change_known`].
+    /// Applies these changes atomically. Returns the id of the change, for [`Client::is_change_known`].
     ///
     /// # Errors
     /// An existing set does not match what a change expects. For other errors, see [`Error`].

@@ -11,7 +11,7 @@ pub struct SecurityGroup {
     pub id: String,
     /// Its name, unique in its network.
     pub name: String,
-    /// Its description, for people.
+    /// Its human-readable description.
     pub description: String,
     /// The network it belongs to.
     pub vpc: Option<String>,
@@ -26,8 +26,8 @@ pub struct SecurityGroup {
 pub struct Rule {
     /// `tcp`, `udp`, `icmp`, an IANA protocol number, or `-1` for all.
     pub protocol: String,
-    /// The first and the last port; `None`: all ports. For ICMP, these are type and code, and -1 means all. The numbers stay as EC2 sent
-    /// them, because EC2 revokes a rule only if the request has exactly the same numbers.
+    /// The first and the last port; `None`: all ports. For ICMP, these are type and code, and -1 means all. The numbers are kept exactly as
+    /// EC2 sent them, because EC2 revokes a rule only if the request has exactly the same numbers.
     pub ports: Option<(i32, i32)>,
     /// Where the packets come from.
     pub peer: Peer,
@@ -155,7 +155,7 @@ fn read(item: Element<'_, '_>) -> Result<SecurityGroup, Error> {
     })
 }
 
-/// An entry in EC2's answer has one protocol, one range of ports and any number of peers. This makes a [`Rule`] for each peer.
+/// An entry in EC2's answer has one protocol, one range of ports and any number of peers. This function returns one [`Rule`] for each peer.
 fn rules(item: Element<'_, '_>) -> Result<Vec<Rule>, Error> {
     let protocol = item.need("ipProtocol")?;
     let ports = item.parsed("fromPort")?.zip(item.parsed("toPort")?);
@@ -171,7 +171,7 @@ fn rules(item: Element<'_, '_>) -> Result<Vec<Rule>, Error> {
 mod tests {
     use super::*;
 
-    /// A security group in the form of the API Reference, "DescribeSecurityGroups".
+    /// A security group in the format shown in the API Reference, "DescribeSecurityGroups".
     const ANSWER: &str = "<r><item><groupId>sg-1</groupId><groupName>g</groupName><ipPermissions>\
         <item><ipProtocol>icmp</ipProtocol><fromPort>8</fromPort><toPort>-1</toPort><ipRanges><item><cidrIp>0.0.0.0/0</cidrIp></item></ipRanges></item>\
         <item><ipProtocol>tcp</ipProtocol><fromPort>22</fromPort><toPort>22</toPort><prefixListIds><item><prefixListId>pl-1</prefixListId></item></prefixListIds></item>\

@@ -1,7 +1,7 @@
 //! The parts of IAM that a machine needs: a role with its permissions, and the profile that gives the role to a machine.
 //!
-//! Names are unique within an account. AWS needs some seconds until all its services know a new resource: RunInstances may answer
-//! `InvalidParameterValue` for a profile that is ten seconds old.
+//! Names are unique within an account. It takes a few seconds for a new resource to become visible to all AWS services: RunInstances may
+//! answer `InvalidParameterValue` for a profile that is ten seconds old.
 
 use crate::{Client, Error, Tags, form::Form, reply::Element, retry::Idempotency};
 
@@ -20,7 +20,7 @@ pub struct Role {
     pub arn: String,
 }
 
-/// Gives a role to a machine.
+/// An instance profile, which attaches a role to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceProfile {
     /// Its name, which [`crate::RunInstances::instance_profile`] takes.
@@ -52,7 +52,7 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |result| read_role(result.child("Role").unwrap_or(result))))
     }
 
-    /// Sets what a role may do. `document` is an IAM policy in JSON, which replaces the policy of this name.
+    /// Sets what a role may do. `document` is an IAM policy in JSON. It replaces any existing policy with the same name.
     pub fn put_role_policy(&self, role: &str, policy: &str, document: &str) -> Result<(), Error> {
         let mut form = self.iam_form("PutRolePolicy")?;
         form.put("RoleName", role);

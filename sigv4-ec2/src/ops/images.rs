@@ -61,7 +61,7 @@ impl Architecture {
         }
     }
 
-    /// The name in Ubuntu's image names.
+    /// How Ubuntu's image names spell this architecture.
     fn in_ubuntu_names(&self) -> &str {
         match self {
             Architecture::X86_64 => "amd64",
@@ -104,7 +104,8 @@ impl Client {
         Ok(found.into_iter().max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the newest long-term release of Ubuntu that this region has, published by Canonical's account in this partition.
+    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from Canonical's account in this partition
+    /// are considered.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,

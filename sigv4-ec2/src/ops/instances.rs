@@ -7,7 +7,7 @@ use std::{fmt, net::Ipv4Addr, time::SystemTime};
 /// The number of items in one page. A hundred instances are about 300 KB of XML.
 pub(super) const PAGE_SIZE: u32 = 100;
 
-/// A machine as EC2 reports it. The report may be some seconds behind the last change.
+/// A machine as EC2 reports it. The report may be a few seconds out of date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
     /// `i-…`
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn malformed_xml_never_causes_a_panic() {
-        // Parse the sample cut off at each position, and with each byte replaced by a character that XML treats specially or forbids.
+        // At each position, first truncate the sample. Then replace that byte with characters that XML treats specially or forbids.
         let mut refused = 0;
         for at in (0..SAMPLE.len()).filter(|at| SAMPLE.is_char_boundary(*at)) {
             refused += usize::from(read_all(&SAMPLE[..at]).is_err());
@@ -293,7 +293,7 @@ mod tests {
                 refused += usize::from(read_all(&broken).is_err());
             }
         }
-        // Every cut-off sample must be refused, and some of the samples with a replaced byte.
+        // Every truncated sample must be refused, and so must some of the samples with a replaced byte.
         assert!(refused > SAMPLE.len(), "{refused}");
     }
 }

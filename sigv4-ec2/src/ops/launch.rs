@@ -30,13 +30,13 @@ pub struct RunInstances {
     pub security_groups: Vec<String>,
     /// `None` means the default subnet of a zone that EC2 chooses.
     pub subnet: Option<String>,
-    /// Whether the instance gets a public IPv4 address. `None`: as the subnet's settings say.
+    /// Whether the instance gets a public IPv4 address. `None` uses the subnet's setting.
     pub public_address: Option<bool>,
-    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain secrets that stay valid.
+    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain long-lived secrets.
     pub user_data: Vec<u8>,
     /// Tags for the instance and its disks, set at launch.
     pub tags: Tags,
-    /// `None` uses the disk settings of the image. Then the disk is possibly unencrypted.
+    /// `None` uses the disk settings of the image. The disk may then be unencrypted.
     pub root_disk: Option<RootDisk>,
     /// How the instance is paid for.
     pub market: Market,
@@ -143,8 +143,8 @@ impl RunInstances {
         }
     }
 
-    /// EC2 accepts the choice of a public address only as a setting of a network interface. All other network settings must then be
-    /// settings of this interface, too.
+    /// In EC2, a public address can be turned on or off only on a network interface. All other network settings must then be set on that
+    /// interface, too.
     fn write_network(&self, form: &mut Form) {
         let Some(public) = self.public_address else {
             form.list("SecurityGroupId", &self.security_groups);

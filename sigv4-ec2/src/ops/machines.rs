@@ -46,7 +46,7 @@ pub struct SpotPrice {
     pub zone: String,
     /// US dollars an hour, as EC2 writes it: `0.002500`.
     pub price: String,
-    /// When this price began.
+    /// When this price took effect.
     pub since: Option<SystemTime>,
 }
 
@@ -67,7 +67,7 @@ impl Client {
         Ok(found)
     }
 
-    /// The health of these instances, even if they do not run. If `ids` is empty, returns the health of all instances.
+    /// The health of these instances, even if they are not running. If `ids` is empty, returns the health of all instances.
     pub fn describe_instance_status(&self, ids: &[String]) -> Result<Vec<InstanceStatus>, Error> {
         let mut form = self.form("DescribeInstanceStatus");
         form.list("InstanceId", ids);

@@ -1,4 +1,4 @@
-//! Tests the operations of Route 53.
+//! Tests the Route 53 operations.
 
 use crate::setup::Cloud;
 use sigv4_ec2::{Client, Environment, RecordChange, RecordSet};
@@ -52,8 +52,8 @@ fn records_are_created_replaced_listed_and_deleted() {
     assert_eq!((of("a.org"), of("*.a.org"), of("b.a.org")), (vec![page.clone(), text.clone()], vec![any.clone()], vec![]));
 
     let other = set("a.org", "A", &["192.0.2.3"]);
-    client.change_record_sets(&zone, &[RecordChange::Upsert(other.clone()), RecordChange::Delete(text)]).expect("it replaces");
+    client.change_record_sets(&zone, &[RecordChange::Upsert(other.clone()), RecordChange::Delete(text)]).expect("both sets exist");
     assert_eq!(of("a.org"), [other]);
-    let error = client.change_record_sets(&zone, &[RecordChange::Create(page)]).expect_err("there is one");
+    let error = client.change_record_sets(&zone, &[RecordChange::Create(page)]).expect_err("the set already exists");
     assert!(error.code().is_some(), "{error}");
 }

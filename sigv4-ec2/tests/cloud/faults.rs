@@ -68,7 +68,7 @@ fn an_allocation_is_not_repeated_after_a_lost_answer() {
     cloud.fault("AllocateAddress", "lose_reply", 1);
     let error = client.allocate_address(&tags).expect_err("the proxy drops the answer");
     assert!(error.is_ambiguous(), "{error}");
-    assert_eq!(cloud.seen("AllocateAddress").len(), 2, "the first request was refused, and the answer to the second one was lost");
+    assert_eq!(cloud.seen("AllocateAddress").len(), 2, "expected one refused request and one whose answer was lost");
     let found = client.describe_addresses(&filters).expect("this user has the permission");
     assert_eq!(found.len(), 1);
     client.release_address(&found[0].allocation).expect("the address is free");
@@ -98,7 +98,7 @@ fn a_wrong_clock_is_corrected_with_the_time_of_the_service() {
         let client = cloud.client_of("AWS", &TestClock::at(ahead_secs));
         cloud.order("DELETE", "/log", "");
         client.describe_instances(&[], &[]).expect("the second request succeeds");
-        assert_eq!(cloud.seen("DescribeInstances").len(), 2, "refused once");
+        assert_eq!(cloud.seen("DescribeInstances").len(), 2, "expected one refusal and one retry");
         client.describe_instances(&[], &[]).expect("the client has corrected its clock");
         assert_eq!(cloud.seen("DescribeInstances").len(), 3);
     }
@@ -144,7 +144,7 @@ fn a_delayed_listing_is_correct_in_the_end() {
     let old = client.run_instances(&launch(&format!("{mark}-old"))).expect("this user has the permission").remove(0).id;
     cloud.order("POST", "/settings", r#"{"lag": 1.5}"#);
     let id = client.run_instances(&launch(&mark)).expect("this user has the permission").remove(0).id;
-    assert_eq!(marked(&client, &mark), [], "the listing does not show the new instance yet");
+    assert_eq!(marked(&client, &mark), [], "the listing must not show the new instance yet");
     let unknown = client.describe_instances(std::slice::from_ref(&id), &[]).expect_err("EC2 does not know the new instance yet");
     assert_eq!(unknown.code(), Some(&ErrorCode::InstanceNotFound));
     until(|| marked(&client, &mark).len() == 1);
@@ -155,7 +155,7 @@ fn a_delayed_listing_is_correct_in_the_end() {
     assert_eq!(
         client.describe_instances(&[], &running).expect("this user has the permission").len(),
         1,
-        "the listing still shows the instance as running"
+        "the listing must still show the instance as running"
     );
     until(|| marked(&client, &mark).first().is_some_and(|instance| instance.state == InstanceState::Stopped));
     assert_eq!(client.describe_instances(&[], &running).expect("this user has the permission"), []);
@@ -166,7 +166,7 @@ fn a_delayed_listing_is_correct_in_the_end() {
 fn until(done: impl Fn() -> bool) {
     let start = Instant::now();
     while !done() {
-        assert!(start.elapsed() < Duration::from_secs(20), "the listing does not show the change");
+        assert!(start.elapsed() < Duration::from_secs(20), "timed out waiting for the listing to show the change");
         std::thread::yield_now();
     }
 }

@@ -58,7 +58,7 @@ fn outside_ec2_the_error_lists_the_searched_places() {
     assert_eq!(error, expected);
 }
 
-/// Returns the same keys each time, valid for `good_for`, and counts the calls.
+/// A source that counts its calls. It always returns the same keys, which expire after `good_for`.
 #[derive(Debug)]
 struct ExpiringSource {
     credentials: Credentials,

@@ -102,7 +102,7 @@ fn the_newest_ubuntu_lts_has_the_right_publisher_and_architecture() {
         .newest_image(UBUNTU_OWNER, noble, &Architecture::Arm64)
         .expect("this user has the permission")
         .expect("the cloud has such an image");
-    assert_eq!(image.id, "ami-0a00000000000a611", "the newest image is not the last one in the list");
+    assert_eq!(image.id, "ami-0a00000000000a611", "expected the newest image, not the last one in the list");
     assert_eq!(client.newest_image(UBUNTU_OWNER, "nothing*", &Architecture::Arm64).expect("this user has the permission"), None);
 }
 
@@ -232,7 +232,7 @@ fn a_profile_gives_a_machine_its_role_and_both_can_be_deleted() {
     client.delete_instance_profile(&mark).expect("the profile has no role");
     client.delete_role_policy(&mark, "look").expect("the resource exists");
     client.delete_role(&mark).expect("the role has no policies");
-    // Deleting a profile, a policy or a role twice is no error, so that a clean-up can be repeated.
+    // Deleting a profile, a policy or a role twice is not an error, so that a clean-up can be repeated.
     client.delete_instance_profile(&mark).expect("a repeated deletion succeeds");
     client.delete_role_policy(&mark, "look").expect("a repeated deletion succeeds");
     client.delete_role(&mark).expect("a repeated deletion succeeds");

@@ -45,7 +45,7 @@ fn boto3_sees_the_same_resources() {
     client.terminate_instances(&[id]).expect("this test made the resource");
 }
 
-/// Signs a request from the proxy's log again, with botocore, for the same address and time.
+/// Takes a request from the proxy's log and re-signs it with botocore, using the same address and time.
 const SIGN: &str = r#"
 import json, sys
 from datetime import datetime, timezone

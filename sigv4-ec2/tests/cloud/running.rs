@@ -1,6 +1,6 @@
 //! Starts the test cloud of `scripts/cloud/up`: moto behind a proxy that can delay, lose and refuse requests.
 //!
-//! The tests of all crates that use EC2 include this file.
+//! Every crate that uses EC2 includes this file in its tests.
 
 use sigv4_ec2::Credentials;
 use std::{
@@ -36,14 +36,15 @@ impl Running {
             }
         }
         let status = running.child.wait().expect("the process is a child of this process");
-        panic!("the test cloud did not start: {UP} ends with {status}; see its output above")
+        panic!("the test cloud did not start: {UP} ended with {status}; see its output above")
     }
 
     pub fn variable(&self, name: &str) -> &str {
         self.variables.get(name).unwrap_or_else(|| panic!("the test cloud did not print {name}"))
     }
 
-    /// The keys of a user. `AWS` may do what a cluster needs (scripts/cloud/policy.json), `ADMIN` everything, and `NOBODY` nothing.
+    /// The keys of a user. `AWS` has the rights that a cluster needs (scripts/cloud/policy.json), `ADMIN` has all rights, and `NOBODY` has
+    /// none.
     /// `PASSER` has the rights for a cluster whose IAM role was created by an administrator, and not by `disco`.
     pub fn credentials(&self, user: &str) -> Credentials {
         let variable = |name: &str| self.variable(&format!("{user}_{name}"));

@@ -14,7 +14,7 @@ fn objects_are_stored_read_in_parts_listed_in_pages_and_deleted() {
     let admin = cloud.running.credentials("ADMIN");
     let (wrong, s3) = (client(Credentials::new(admin.key(), "wrong", None)), client(admin));
     let mut file = tempfile::tempfile().expect("a temporary file");
-    assert_eq!(s3.get("a/b", 0, 1).map_err(|error| error.kind()), Err(ErrorKind::Other), "a missing bucket is no missing object");
+    assert_eq!(s3.get("a/b", 0, 1).map_err(|error| error.kind()), Err(ErrorKind::Other), "a missing bucket must not give NotFound");
     s3.put("", &file, OF_NOTHING).expect("PUT without a key makes the bucket");
     file.write_all(b"abc").expect("the disk works");
     s3.put("a/b", &file, OF_ABC).expect("the signature is right");

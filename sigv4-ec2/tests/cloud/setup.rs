@@ -72,7 +72,7 @@ impl Cloud {
             .env("AWS_ACCESS_KEY_ID", self.variable("ADMIN_ACCESS_KEY_ID"))
             .env("AWS_SECRET_ACCESS_KEY", self.variable("ADMIN_SECRET_ACCESS_KEY"));
         let output = command.stderr(Stdio::inherit()).output().expect("Python starts");
-        assert!(output.status.success(), "Python ends with {}", output.status);
+        assert!(output.status.success(), "Python ended with {}", output.status);
         String::from_utf8(output.stdout).expect("the output is text")
     }
 }
@@ -127,7 +127,7 @@ pub fn tags(pairs: &[(&str, &str)]) -> Tags {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// A launch that the cloud accepts. Its instances have the tag `mark`, by which the test finds them again.
+/// A launch that the cloud accepts. Its instances have the tag `mark`, so that the test can find them again.
 pub fn launch(mark: &str) -> RunInstances {
     let launch = RunInstances::new("ami-0a00000000000c602", "t4g.micro", mark);
     RunInstances { tags: tags(&[("mark", mark)]), ..launch }

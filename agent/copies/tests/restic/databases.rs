@@ -1,5 +1,5 @@
-//! Tests copies of a database under load. A copy is always consistent if the writer was paused for it. Without a pause, a copy may be
-//! corrupt.
+//! Tests copies of a database under load. A copy is always consistent if the writer is paused while it is made. Without a pause, a copy may
+//! be corrupt.
 
 use super::{SECRET, folder, options};
 use disco_copies::{Folder, copy, create, restore};
@@ -57,7 +57,7 @@ impl Writer {
         kill_process(pid, if pause { Signal::STOP } else { Signal::CONT })?;
         let until = Instant::now() + Duration::from_secs(20);
         while pause && !fs::read_to_string(format!("/proc/{}/stat", self.0.id()))?.contains(") T ") {
-            assert!(Instant::now() < until, "the writer does not stop");
+            assert!(Instant::now() < until, "the writer did not stop in time");
             thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -103,7 +103,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
     }
     let paused = started.elapsed();
     // At least one copy made without a pause must be broken. Otherwise the loop above does not prove that the pause helps.
-    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("40 copies without a pause are all sound");
-    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer has seen an error");
+    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("one of 40 unpaused copies should be corrupt");
+    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer should still be running");
     println!("{rounds} copies in {paused:?}; copy {broken} without a pause was broken, after {:?}", started.elapsed());
 }

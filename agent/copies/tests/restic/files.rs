@@ -79,7 +79,7 @@ pub fn add_socket(folder: &Path) {
     drop(UnixListener::bind(folder.join("socket")).expect("a socket"));
 }
 
-/// Describes each file in one line, which contains every property that a copy must keep.
+/// Returns one line per file, listing every property that a copy must preserve.
 pub fn describe(folder: &Path) -> BTreeMap<PathBuf, String> {
     let mut found = BTreeMap::new();
     // All names of each inode that has several hard links.

@@ -24,7 +24,7 @@ use tempfile::TempDir;
 const SECRET: Secret = Secret([9; 32]);
 
 fn folder() -> TempDir {
-    // Below `target/`, because /tmp may be in memory, where restoring sparse files works differently.
+    // Use a folder below `target/`, because /tmp may be an in-memory file system, on which sparse files are restored differently.
     tempfile::tempdir_in(env!("CARGO_TARGET_TMPDIR")).expect("a folder")
 }
 
@@ -293,7 +293,7 @@ fn a_copy_that_is_killed_leaves_a_sound_repository() {
         child.kill().expect("it is our process");
         killed += u32::from(!child.wait().expect("it was started").success());
     }
-    assert!(killed >= 3, "only {killed} copies were killed before their end");
+    assert!(killed >= 3, "only {killed} copies were killed before they finished");
     assert!(start().wait().expect("it was started").success());
     restic(&repository, &["check", "--read-data"]);
     let newest = snapshots(&mut Folder(repository.clone()), &SECRET).expect("a list").pop().expect("the last copy");
@@ -335,7 +335,7 @@ fn services_that_move_everything_about_neither_stop_a_copy_nor_put_other_files_i
             restore(&mut place, &SECRET, &snapshot, "data", &into).expect("a restored folder");
             let is_real = |name: &str| fs::symlink_metadata(into.join(name)).is_ok_and(|about| about.is_dir());
             let stolen = ["folder", "link"].into_iter().filter(|name| is_real(name)).find(|name| into.join(name).join("file").exists());
-            assert_eq!(stolen, None, "a file from the outside is in the copy");
+            assert_eq!(stolen, None, "the copy must not contain files from outside the volume");
             fs::remove_dir_all(into).expect("it was restored");
         }
     });

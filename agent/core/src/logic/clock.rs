@@ -1,7 +1,7 @@
 //! Measures the cluster's time on one member, and how long ago something happened.
 //!
 //! Wall clocks can jump, but the monotonic clock of a process cannot. So there are two rules:
-//! - The cluster's time, with which the leader stamps log entries, follows the leader's monotonic clock. The cluster's time jumps only if
+//! - The leader stamps log entries with the cluster's time, which follows the leader's monotonic clock. The cluster's time jumps only if
 //!   the wall clocks of most voters agree on the new time (`replica/time.rs`).
 //! - A jump must not make the cluster end a machine or allow a launch too early. So when a member applies a log entry, it records a *mark*:
 //!   the entry's timestamp (its *stamp*) and the time of the member's own monotonic clock. `waited_ms` counts from that monotonic time.
@@ -59,8 +59,8 @@ impl ClusterClock {
         own.min(self.reading(mono).saturating_sub(stamp_ms))
     }
 
-    /// The cluster's time, for counting the events within the last `span_ms`. The result is capped, so that a jump of the clock cannot push
-    /// an event out of that window. An event stays in the window until `span_ms` after this process applied its entry.
+    /// Returns the cluster's time to use when counting the events of the last `span_ms`. The result is capped, so that a jump of the clock
+    /// cannot push an event out of that window. An event stays in the window until `span_ms` after this process applied its entry.
     pub fn reading_for(&self, span_ms: u64, mono: u64) -> u64 {
         let before = self.marks.iter().rev().find(|mark| mark.mono + span_ms <= mono).map_or(0, |mark| mark.stamp_ms);
         self.reading(mono).min(before + span_ms)
@@ -144,7 +144,7 @@ mod tests {
         clock.applied(3, 2_000 + HOUR, 2_050);
         assert_eq!((clock.reading(3_050), clock.waited_ms(2_000, 3_050)), (3_000 + HOUR, 2_000));
         assert_eq!(clock.waited_ms(2_000 + HOUR, 3_050), 1_000);
-        assert_eq!(clock.waited_ms(0, 3_050), 3_000, "a time before the start of the process counts from this start");
+        assert_eq!(clock.waited_ms(0, 3_050), 3_000, "waiting must not be counted from before the process started");
         clock.set_back(SetBack { from: 3_000 + HOUR, to: 3_000 }, 3_050);
         assert_eq!((clock.reading(4_050), clock.waited_ms(2_000, 4_050)), (4_000, 2_000));
     }

@@ -1,8 +1,8 @@
 //! Decides whether a node that finds no cluster creates a new one.
 //!
 //! The node first looks for a cluster for a while. If several nodes without a cluster see each other, only the one with the lowest id
-//! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but admit no node now, because it
-//! has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
+//! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but be unable to admit nodes for the
+//! moment, because it has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
 
 use crate::model::ids::NodeId;
 
@@ -18,9 +18,9 @@ pub struct Forming {
 /// The result of an unsuccessful search: the node asked every seed (a configured address of another node), and was not admitted.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Nodes that are in no cluster either.
+    /// Other nodes that are not in a cluster either.
     pub unformed: Vec<NodeId>,
-    /// A cluster answered and uses the CA that this node trusts, but admits no node now.
+    /// A cluster answered and uses the CA that this node trusts, but cannot admit nodes at the moment.
     pub formed: bool,
 }
 

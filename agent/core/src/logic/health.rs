@@ -1,4 +1,4 @@
-//! Decides from the results of its health checks whether a task is healthy.
+//! Decides whether a task is healthy, based on the results of its health checks.
 //!
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
 //! running while the daemon is down. This is intended, because only the daemon could restart the task.
@@ -6,8 +6,8 @@
 use super::state::bounded;
 use crate::model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};
 
-/// If a task is still not healthy this long after its start, its status shows a text with the reason. The delay avoids needless log
-/// entries: most tasks start faster, and each change of the text becomes a log entry of the cluster.
+/// If a task is still not healthy this long after its start, its status shows the reason. The delay avoids needless log entries: most tasks
+/// start faster, and each change of the status text becomes a log entry of the cluster.
 const SHOWN_AFTER_MS: u64 = 3_000;
 /// Minimum time between two changes of that status text.
 const SHOWN_AGAIN_MS: u64 = 30_000;
@@ -42,7 +42,7 @@ impl TaskHealth {
         self.last.clear();
     }
 
-    /// Takes the result of a check. `since`: when the process started.
+    /// Handles the result of a check. `since`: when the process started.
     pub fn handle(&mut self, failure: Option<&str>, since: u64, now: u64) {
         let Some(why) = failure else {
             self.starting = None;

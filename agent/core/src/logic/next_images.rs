@@ -1,4 +1,4 @@
-//! Fetches the image of a service's next version while the present task still runs.
+//! Fetches the image of a service's next version while the current task is still running.
 //!
 //! A task with a volume must end before its successor starts. Without the early fetch, the service would be down as long as the download
 //! takes.
@@ -31,7 +31,7 @@ enum Phase {
 }
 
 impl NextImages {
-    /// Sets all images that are wanted now. An image that was already wanted keeps the progress of its fetch.
+    /// Replaces the set of wanted images. An image that was already wanted keeps the progress of its fetch.
     pub fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {

@@ -1,10 +1,9 @@
 //! Decides which problems of the cluster are new and which have ended. The leader reports these changes in *notices*, which it posts to the
 //! URL in the cluster's option `notify`.
 //!
-//! Many problems come and go within seconds, for example while a program starts again and again, or while an update runs. So a notice
-//! reports a problem only once it has lasted for a while. It reports the end of a problem only once the problem has been absent for a
-//! while. The replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets the end of a
-//! problem.
+//! Many problems come and go within seconds, for example while a program keeps restarting, or during an update. So a notice reports a
+//! problem only once it has lasted for a while. It reports the end of a problem only once the problem has been absent for a while. The
+//! replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets the end of a problem.
 
 use super::state::bounded;
 use crate::model::{
@@ -55,7 +54,7 @@ impl Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
-    /// Whether it is time to check for new and ended problems. The leader checks rarely, because the list of problems needs a run of the
+    /// Whether it is time to check for new and ended problems. The leader checks rarely, because listing the problems requires running the
     /// whole plan, which is expensive.
     pub fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
@@ -141,8 +140,8 @@ mod tests {
 
     const AFTER_MS: u64 = 20_000;
 
-    /// Calls `look` every five seconds during `seconds`. Returns one line for each posted change: the second, `+` (begun) or `-` (ended),
-    /// and the subject of the problem. Each post succeeds and is recorded at once.
+    /// Calls `look` at every fifth second of the range `seconds`. Returns one line for each posted change: the second, `+` (begun) or `-`
+    /// (ended), and the subject of the problem. Each post succeeds and is recorded at once.
     fn play(
         notices: &mut Notices,
         posted: &mut Option<Posted>,

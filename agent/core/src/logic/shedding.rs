@@ -8,11 +8,11 @@
 /// How scarce memory is, and so how much work a node accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemoryPressure {
-    /// All work that the node's limits allow.
+    /// The node accepts all work within its limits.
     Low,
-    /// No new connections except those that a cluster needs, and no script.
+    /// The node runs no scripts, and accepts only those new connections that the cluster needs.
     High,
-    /// No requests except those of other nodes.
+    /// The node accepts requests only from other nodes.
     Critical,
 }
 

@@ -80,12 +80,12 @@ impl TaskSupervisor {
         self.next_images.set(images);
     }
 
-    /// Sets whether the orders are trusted. Only then does the supervisor start tasks, and end tasks without an order.
+    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task and leaves tasks that have no order running.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
     }
 
-    /// Records that the leader has granted the lease that this node requested at the time `since`.
+    /// Records that the leader has granted a lease. `since` is the time at which this node requested it.
     pub fn renew_lease(&mut self, since: u64) {
         self.lease.renew(since);
     }
@@ -114,7 +114,7 @@ impl TaskSupervisor {
         self.entries.values().all(|entry| !entry.runs())
     }
 
-    /// Whether a task of the service must run here, and does not have its image yet.
+    /// Whether a task of the service should run here but does not have its image yet.
     pub fn awaits_image(&self, service: &str) -> bool {
         let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
         self.orders.values().filter(is_new_container).any(|order| {
@@ -135,7 +135,8 @@ impl TaskSupervisor {
         }
         for (number, event) in std::mem::take(&mut self.early) {
             self.handle(number, event, now);
-            // Whether the task is paused is unknown. The daemon may have paused it before restarting, even if the task was not ready yet.
+            // It is not known whether the task is paused. The daemon may have paused it before restarting, even if the task was not ready
+            // yet.
             if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.runs()) {
                 entry.paused = None;
             }
@@ -207,7 +208,7 @@ impl TaskSupervisor {
             TaskEvent::OutputLost { lines, bytes } => {
                 if entry.runs() {
                     entry.error = format!(
-                        "at least {lines} lines ({} KiB) are missing in its log, because writing to the disk failed",
+                        "at least {lines} lines ({} KiB) are missing from its log, because writing to the disk failed",
                         bytes.div_ceil(1024)
                     );
                 }
@@ -215,7 +216,7 @@ impl TaskSupervisor {
         }
     }
 
-    /// The calls for the runtime that are due.
+    /// Returns the runtime calls that are due.
     pub fn poll(&mut self, now: u64) -> Vec<TaskCall> {
         let mut calls = Vec::new();
         if !self.found {
@@ -253,7 +254,7 @@ impl TaskSupervisor {
         self.entries.keys().any(|number| !self.orders.contains_key(number))
     }
 
-    /// Forgets tasks that have no order any more and do not run.
+    /// Forgets tasks that no longer have an order and are not running.
     fn forget_without_order(&mut self, calls: &mut Vec<TaskCall>) {
         if !self.trusted {
             return;
@@ -279,7 +280,7 @@ impl TaskSupervisor {
                     entry.stop(*number, None, calls);
                 }
                 Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held => entry.phase = Phase::Ended { failed: false },
-                // A task that is starting is stopped once the runtime has answered the start.
+                // A task that is starting is stopped once the runtime has answered the `Start` call.
                 Phase::Starting | Phase::Stopping { .. } | Phase::Ended { .. } => {}
             }
         }

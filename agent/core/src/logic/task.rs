@@ -128,7 +128,7 @@ impl Entry {
         }
     }
 
-    /// When a task that is still not healthy must end.
+    /// The time at which the task is stopped unless it has become healthy by then.
     pub fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready } if self.paused != Some(true) => self.health.deadline(since, ready),
@@ -164,7 +164,7 @@ impl Entry {
         }
     }
 
-    /// Decides what happens next with a task that ended or could not be started.
+    /// Decides what happens next to a task that ended or could not be started.
     pub fn handle_end(&mut self, exit: Option<Exit>, why: String, failed: bool, now: u64) {
         let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
@@ -183,7 +183,7 @@ impl Entry {
         self.paused = Some(false);
         let held = std::mem::take(&mut self.held) && was_stopped && self.order.wanted;
         self.phase = if held {
-            // The orders may have stopped saying "hold" before the process ended.
+            // The hold may have been lifted before the process ended.
             self.error.clear();
             if self.order.hold.is_some() { Phase::Held } else { Phase::Waiting { until: now, has_image: false } }
         } else if was_stopped {

@@ -20,9 +20,9 @@ use ring::{
     signature::{Ed25519KeyPair, KeyPair},
 };
 
-/// Since this kind of command, the state stores the public keys of tokens, and a joining node proves that it has its token.
+/// From this command kind on, the state stores the public keys of tokens, and a joining node proves that it has its token.
 pub const KIND_OF_KEYS: u32 = 6;
-/// Bytes of the HMAC that a secret contains: 160 bits.
+/// How many bytes of the HMAC go into a secret (160 bits).
 const SECRET_BYTES: usize = 20;
 
 pub fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId) -> String {
@@ -36,7 +36,7 @@ pub fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -
     (key_of(&launch_secret(keyring, operation)) == shown.key).then_some(operation)
 }
 
-/// A token for a person.
+/// A token that an administrator has requested, as opposed to a launch token.
 pub struct PersonToken {
     pub id: String,
     /// SHA-256 of the secret.

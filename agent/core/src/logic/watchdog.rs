@@ -36,8 +36,8 @@ impl Pulse {
 mod tests {
     use super::Pulse;
 
-    /// Counts the messages in one minute, and the wake-ups that were needed only to send a message, if something else wakes the node every
-    /// `busy_ms`.
+    /// Simulates one minute in which other work wakes the node every `busy_ms`. Returns the number of messages sent, and the number of
+    /// extra wake-ups needed to send them.
     fn minute(limit_ms: u64, busy_ms: u64) -> (u32, u32) {
         let mut pulse = Pulse::new(limit_ms, 0);
         let (mut sent, mut woken, mut busy_at) = (0, 0, busy_ms);

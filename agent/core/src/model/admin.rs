@@ -54,10 +54,10 @@ pub struct PublicKey(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 /// The client that asks for an administrator's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Issuer {
-    /// The owner of this node, over its control.sock.
+    /// The owner of this node, connected through its control.sock.
     #[n(0)]
     Socket(#[n(0)] NodeId),
-    /// An administrator, by its key: for itself (a renewal) or for another person.
+    /// An administrator, identified by their key, who asks either for a renewal or on behalf of another person.
     #[n(1)]
     Admin(#[n(0)] PublicKey),
     /// A manager with its own certificate.
@@ -87,7 +87,7 @@ pub enum NotAdmitted {
 }
 
 impl AdminAccess {
-    /// Checks a certificate by its key, the id of that key, and the id that the certificate contains.
+    /// Checks a certificate, given its `key`. `ids` holds the id of that key and the id written in the certificate.
     ///
     /// # Errors
     /// The certificate does not admit an administrator.

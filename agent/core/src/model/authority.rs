@@ -20,7 +20,7 @@ pub enum Stage {
     /// Nodes get certificates from the new CA.
     #[n(1)]
     Certifying,
-    /// Servers show the certificates from the new CA, and new tokens name the new CA, which is now the active CA.
+    /// Servers present the certificates from the new CA, and new tokens name the new CA, which is now the active CA.
     #[n(2)]
     Showing,
 }
@@ -35,7 +35,7 @@ impl Stage {
     }
 }
 
-/// The replacement in progress, replicated.
+/// The replicated record of the CA replacement in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Rotation {
     /// The certificate (DER) of the inactive CA. Before `Showing`, that is the new CA; from `Showing` on, it is the old CA.
@@ -85,7 +85,7 @@ pub struct CertificateStatus {
     pub server_ca: u64,
 }
 
-/// The new CA's keys. They replace the keys in a keyring once the new CA replaces the old one.
+/// The new CA's keys. They replace the keys in a keyring once the new CA takes over.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct NextKeys {
     /// The new CA's certificate, DER.

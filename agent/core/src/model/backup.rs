@@ -12,7 +12,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The name of the cluster's own backup in its folder of the bucket.
+/// The file name of the cluster's own backup, within the cluster's folder in the bucket.
 pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
 /// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
@@ -27,7 +27,7 @@ pub struct Backups {
     /// Where the copies go; `None`: to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
-    /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
+    /// The maximum transfer rate of one copy, in bytes per second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
     /// The minimum time for which copies are kept; `None`: `limits::COPIES_KEPT_MS`.
@@ -63,7 +63,7 @@ pub struct Backup {
 pub static NIGHTLY: Backup =
     Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
-/// A folder in S3, or in a storage with the same API.
+/// A folder in S3, or in an S3-compatible store.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Bucket {
     /// `BUCKET` or `BUCKET/FOLDER`.
@@ -74,7 +74,7 @@ pub struct Bucket {
     pub endpoint: String,
     #[n(2)]
     pub region: String,
-    /// The name of the project's secret whose value is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
     #[n(3)]
     pub key: String,
 }

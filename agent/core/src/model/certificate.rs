@@ -73,7 +73,7 @@ pub struct Certificates {
     pub by_name: BTreeMap<String, CertificateRecord>,
 }
 
-/// The key by which authorities know this cluster. It is the same for all authorities.
+/// The key that identifies this cluster to certificate authorities. It is the same for all authorities.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
     /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not secret.
@@ -166,7 +166,7 @@ pub struct Finalized {
 /// A step towards a certificate, in the log. Only the leader's plan makes these.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateChange {
-    /// The key by which authorities will know this cluster. Refused if the cluster already has an account.
+    /// Sets the key that identifies this cluster to authorities. Refused if the cluster already has an account.
     #[n(0)]
     Account(#[n(0)] AcmeAccount),
     /// An order has begun. Refused if the name has another order in progress, or if it is too early for a new order.
@@ -261,7 +261,7 @@ pub enum CertificateChange {
 pub enum CertificateCall {
     /// Make the key of the account. This needs no authority.
     MakeAccount,
-    /// Find out whether the name leads to this cluster. If it does, begin an order.
+    /// Check whether the name points to this cluster. If it does, begin an order.
     Order {
         name: String,
         authority: CertificateAuthority,
@@ -270,10 +270,10 @@ pub enum CertificateCall {
         /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, machines cannot reach their
         /// own public address, although the authority can.
         even_if_silent: bool,
-        /// See `Continue::dns`. If this is set, the name does not have to lead to this cluster.
+        /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
         dns: Option<DnsAccess>,
     },
-    /// Do the next step of this order that is possible now.
+    /// Advance this order by the next step that is currently possible.
     Continue {
         name: String,
         authority: CertificateAuthority,
@@ -310,11 +310,11 @@ pub enum Certified {
         from_ms: u64,
         until_ms: u64,
     },
-    /// The authority has not finished its part. `wait_ms`: when it wants to be asked again.
+    /// The authority has not finished its part. `wait_ms`: the delay it requests before the next attempt.
     Pending {
         wait_ms: Option<u64>,
     },
-    /// The step could not be done now, and changed no order. A later attempt may succeed.
+    /// The step could not be completed, and no order was changed. A later attempt may succeed.
     NotNow {
         why: String,
         wait_ms: Option<u64>,
@@ -332,7 +332,7 @@ pub enum Certified {
         source: String,
         why: String,
     },
-    /// The authority has refused, and the order is over if there was one. `wait_ms`: when it wants to be asked again.
+    /// The authority has refused, which ends the order, if there was one. `wait_ms`: the delay it requests before the next attempt.
     Refused {
         why: String,
         wait_ms: Option<u64>,
@@ -354,7 +354,7 @@ pub struct CertificateView {
 pub enum CertificateState {
     Valid,
     Expired,
-    /// The first certificate is ordered.
+    /// The first certificate has been ordered but not issued yet.
     Ordered,
     /// There is no certificate, and no order is in progress.
     Missing,

@@ -1,4 +1,4 @@
-//! Changes within one project, which `Command::Project` carries.
+//! The payload of `Command::Project`: changes within one project.
 
 use super::{project::Project, script::Declaration, service::ServiceSpec, topic::Topic};
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};

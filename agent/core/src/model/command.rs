@@ -53,8 +53,8 @@ pub struct Proposal {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
-    // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`). ---- what users
-    // ask for
+    // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`).
+    // ---- what users ask for
     #[n(1)]
     Scale(#[n(0)] u32),
     #[n(2)]
@@ -112,7 +112,7 @@ pub enum Command {
         #[n(1)]
         node: Box<Joiner>,
     },
-    /// A node's report about itself changed (address, size, build).
+    /// A node has reported a new address, size or build.
     #[n(11)]
     NodeUpdate {
         #[n(0)]
@@ -142,7 +142,7 @@ pub enum Command {
     /// The node has left the Raft group and deleted its Raft data (or the node is gone).
     #[n(22)]
     MemberClear(#[n(0)] NodeId),
-    /// Launches one instance. `apply` refuses it above the launch limits. The operation id contains this entry's index.
+    /// Launches one instance. `apply` refuses it if it would exceed the launch limits. The operation id contains this entry's index.
     #[n(23)]
     Launch {
         #[n(0)]
@@ -175,7 +175,7 @@ pub enum Command {
     /// Returns to the version before the active one.
     #[n(31)]
     ModulesRollback,
-    /// What the script's hook `configure` declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
+    /// What the script's `configure` hook declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
     /// declaration, nothing changes.
     #[n(32)]
     Declare {
@@ -190,7 +190,7 @@ pub enum Command {
     /// `leader()` completed in this term.
     #[n(34)]
     ScriptLed(#[n(0)] u64),
-    /// Creates or changes one service, for a script's hook (fenced) or a user.
+    /// Creates or changes one service, on behalf of a script's hook (fenced) or a user.
     #[n(35)]
     ServiceSet {
         #[n(0)]
@@ -310,7 +310,7 @@ pub enum Command {
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
     ClockSetBack(#[n(0)] u64),
-    /// Forgets clients whose newest answer is at this log index or before, to make room for others. No client repeats requests that are so
+    /// Makes room for new clients by forgetting those whose newest answer is at or before this log index. No client retries a request that
     /// old.
     #[n(61)]
     ClientsForget(#[n(0)] u64),
@@ -332,7 +332,7 @@ pub enum Command {
     /// Removes a pushed image by its full name.
     #[n(96)]
     ImageRemove(#[n(0)] String),
-    /// A user updates the image of one service. Refused if the service uses an image with another name by now.
+    /// A user updates the image of one service. Refused if the service has since switched to an image with another name.
     #[n(97)]
     ServiceImage {
         #[n(0)]
@@ -341,7 +341,7 @@ pub enum Command {
         image: Image,
     },
     // ---- schedules (kind 7)
-    /// The plan starts the run of a service that is due, or skips it, and sets the time of the next run. Refused if `due_ms` is no longer
+    /// The plan starts or skips a scheduled run that is due, and sets the time of the next run. Refused if `due_ms` is no longer
     /// the stored next time, so that no run starts twice.
     #[n(98)]
     ServiceDue {
@@ -366,7 +366,7 @@ pub enum Command {
         #[n(1)]
         is_set: bool,
     },
-    /// A node's configuration has changed the node's name or labels (kind 7).
+    /// The name or the labels in a node's configuration have changed (kind 7).
     #[n(110)]
     NodeDescribe {
         #[n(0)]
@@ -379,8 +379,7 @@ pub enum Command {
     /// The leader has posted a notice. The value is the new list of the problems that were posted and have not ended (kind 7).
     #[n(111)]
     Noticed(#[n(0)] Posted),
-    /// Creates a service with one task that has the environment of the named service. `disco run` then runs a program in that task (kind
-    /// 7).
+    /// Creates a single-task service with the same environment as the named service. `disco run` then runs a program in that task (kind 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
     // ---- several projects on one cluster (kind 6)
@@ -403,7 +402,7 @@ pub enum Command {
         #[n(2)]
         by: Issuer,
     },
-    /// Revokes an administrator in the list, by name, or a certificate that was never in the list, by its id.
+    /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
     #[n(71)]
     AdminRevoke {
         #[n(0)]
@@ -443,7 +442,7 @@ impl Command {
         }
     }
 
-    /// Whether the command adds user data to the state, from users or scripts.
+    /// Whether the command adds data from users or scripts to the state.
     pub fn adds(&self) -> bool {
         use self::Command::*;
         match self {

@@ -15,8 +15,8 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The suffix in the name of an image that packs a file or folder from the folder of cluster.js. Without it, the folder `./web` could have
-/// the same name as the image that `build: "./web"` makes.
+/// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
+/// the same name as the image made by `build: "./web"`.
 pub(super) const FILES_SUFFIX: &str = ":files";
 
 /// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
@@ -74,8 +74,8 @@ pub struct ContainerSpec {
     /// secrets.
     #[n(17)]
     pub files: BTreeMap<String, Content>,
-    /// The length of the task's lease, which is the shortest `on_loss.restore` of the container's volumes; see [`super::lease`]. It is part
-    /// of the spec, so the state knows it for each task.
+    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the container's volumes; see [`super::lease`]. It is
+    /// part of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
 }
@@ -90,7 +90,7 @@ pub enum Content {
     Secret(#[n(0)] String),
 }
 
-/// As cluster.js declares it: a secret is shown by its name, without its value.
+/// Formats the value as written in cluster.js: a secret is shown by its name, without its value.
 impl fmt::Display for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -125,7 +125,7 @@ impl ContainerSpec {
         }
     }
 
-    /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let ContainerSpec {
@@ -174,7 +174,7 @@ impl ContainerSpec {
         options
     }
 
-    /// The volumes, as the mounts name them.
+    /// The names of the mounted volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| mount.source.volume())
     }
@@ -187,7 +187,7 @@ impl ContainerSpec {
         })
     }
 
-    /// The images with files from beside cluster.js.
+    /// The images that hold files uploaded with cluster.js.
     pub fn file_images(&self) -> impl Iterator<Item = Image> {
         self.mounts.iter().filter_map(|mount| if let MountSource::Local(files) = &mount.source { files.image() } else { None })
     }
@@ -203,8 +203,8 @@ pub struct Image {
     /// As it was declared: `postgres:16`.
     #[n(0)]
     pub name: String,
-    /// The digest of the manifest that the name referred to when the service was declared or got a newer image. So all nodes run the same
-    /// image. `None` only while the declaration is read.
+    /// The manifest digest that the name resolved to when the service was declared or its image was updated. Pinning it ensures that all
+    /// nodes run the same image. `None` only while the declaration is being read.
     #[n(1)]
     pub digest: Option<Digest>,
 }
@@ -220,7 +220,7 @@ impl Image {
     }
 }
 
-/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which tells two images of one name apart.
+/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images with the same name.
 impl fmt::Display for Image {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
@@ -265,7 +265,7 @@ pub struct LocalFiles {
     /// Its content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
     #[n(1)]
     pub packed: Option<Packed>,
-    /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume begins with the content `packed`.
+    /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume is initialized from `packed`.
     #[n(2)]
     pub volume: Option<String>,
 }
@@ -319,8 +319,8 @@ impl MountSource {
     }
 }
 
-/// As cluster.js declares it: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the first digits of
-/// its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the
+/// first digits of its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;

@@ -1,4 +1,4 @@
-//! Copies of volumes. A node or a bucket keeps its copies of a volume in a folder, which is a `restic` repository.
+//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
 
 use super::{
     backup::{Backup, Bucket},
@@ -44,7 +44,7 @@ pub struct Repository {
     /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// True if the copy that is due was requested by the plan and not by a user. If such a copy is the first in this repository, it is made
+    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is the first in this repository, it is made
     /// only if it stays within size limits.
     #[n(7)]
     pub is_planned: bool,
@@ -54,14 +54,14 @@ pub struct Repository {
     /// When the first copy was asked for.
     #[n(9)]
     pub made_ms: u64,
-    /// The repository is not needed any more, and its node deletes it.
+    /// The repository is no longer needed, and its node will delete it.
     #[n(6)]
     pub is_over: bool,
     /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still run, so
     /// this one only reads the repository, and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
-    /// Copies before the newest one, the oldest first. If there are too many, some are missing here.
+    /// The copies before the newest one, oldest first. If there are too many, not all of them are listed.
     #[n(18)]
     #[cbor(default)]
     pub earlier: Vec<EarlierCopy>,
@@ -234,7 +234,7 @@ pub struct CopyRecord {
     /// The id of the snapshot, as `restic` shows it.
     #[n(0)]
     pub snapshot: String,
-    /// The copy has the data of this moment, in milliseconds since 1970.
+    /// The point in time that the copy captures, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
     /// The size of all files.
@@ -279,7 +279,7 @@ pub struct CopyOrder {
     pub volume: u64,
     /// The node with the volume, and its address.
     pub holder: (NodeId, String),
-    /// The time of the copy that is made, in milliseconds since 1970.
+    /// The time stamp for the new copy, in milliseconds since 1970.
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
     pub fill_from: Option<String>,
@@ -294,7 +294,7 @@ pub struct CopyOrder {
     pub how: Backup,
     /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
     pub task: Option<String>,
-    /// Bytes in a second; `None`: no limit.
+    /// Bytes per second; `None`: no limit.
     pub rate: Option<u64>,
     /// If the work belongs to a move: [`MovePart::new`], and the step.
     pub step: Option<(u64, MoveStep)>,
@@ -310,7 +310,7 @@ pub enum CopyOutcome {
     /// The reason, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
-    /// Another process works on the volume, for example for an earlier leader. The leader tries again.
+    /// Another process is working on the volume, for example on behalf of an earlier leader. The leader tries again.
     #[n(3)]
     Busy,
     /// Like `Failed`, but the reason is that the keeper has too little room.

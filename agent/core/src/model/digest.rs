@@ -23,7 +23,7 @@ impl Digest {
         &self.0
     }
 
-    /// The 64 hex digits, for names of files.
+    /// The 64 hex digits, for use in file names.
     pub fn hex(&self) -> String {
         hex::encode(self.0)
     }
@@ -50,7 +50,7 @@ impl FromStr for Digest {
         let mut bytes = [0; 32];
         match digits.map(|digits| hex::decode_to_slice(digits, &mut bytes)) {
             Some(Ok(())) => Ok(Digest(bytes)),
-            _ => Err(format!("`{text}` is no SHA-256 digest")),
+            _ => Err(format!("`{text}` is not a SHA-256 digest")),
         }
     }
 }

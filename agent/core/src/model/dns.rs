@@ -5,7 +5,7 @@ use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// The name of the first project's secret that holds the login for Route 53: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+/// The name of the secret (in the first project) that holds the Route 53 login: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
 pub const ROUTE53: &str = "route53";
 
 /// Who sets the records.
@@ -17,7 +17,7 @@ pub enum DnsProvider {
     /// The cluster, in Amazon's Route 53.
     #[n(1)]
     Route53,
-    /// The cluster, with the functions that cluster.js has for it.
+    /// The cluster, by calling the DNS functions defined in cluster.js.
     #[n(2)]
     Script,
 }

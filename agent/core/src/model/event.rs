@@ -28,7 +28,7 @@ impl Event {
     }
 }
 
-/// Does the same as `Event::project`, from an event's name and subject.
+/// Like `Event::project`, but takes only the event's name and subject.
 pub fn project_of(name: &str, subject: &str) -> Option<Project> {
     match name.split('.').next() {
         Some("service" | "task") => Some(Project::of(subject)),

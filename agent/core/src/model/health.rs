@@ -18,13 +18,13 @@ pub const FAILURES: u32 = 3;
 /// files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
-/// A health check as a service or an image declares it. A field that is `None` has the image's value, or else the default.
+/// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Health {
     /// `None`: use the check of the image.
     #[n(0)]
     pub check: Option<Check>,
-    /// The time from the end of a check to the next one. While the task starts, checks follow each other faster.
+    /// The time from the end of a check to the next one. While the task is starting, checks run more often.
     #[n(1)]
     pub every_ms: Option<u64>,
     /// A check that takes longer has failed.
@@ -33,7 +33,7 @@ pub struct Health {
     /// The task is unhealthy after this many failures in a row.
     #[n(3)]
     pub failures: Option<u32>,
-    /// The task is also unhealthy if no check has passed this long after its start.
+    /// The task is also unhealthy if it does not pass a check within this time after starting.
     #[n(4)]
     pub grace_ms: Option<u64>,
 }
@@ -43,7 +43,7 @@ pub enum Check {
     /// The task is not checked, even if its image has a check.
     #[n(0)]
     Off,
-    /// Program and arguments, without a shell. The task is healthy if the program ends with 0.
+    /// Program and arguments, without a shell. The task is healthy if the program exits with code 0.
     #[n(1)]
     Command(#[n(0)] Vec<String>),
     /// A GET request. The task is healthy if it answers with a status from 200 to 399.
@@ -101,7 +101,7 @@ impl HealthPlan {
 }
 
 impl Health {
-    /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
         // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let Health { check, every_ms, timeout_ms, failures, grace_ms } = self;

@@ -1,6 +1,6 @@
 //! What a node must know to serve the public names of the cluster's services (`model/public.rs`).
 //!
-//! Each node that serves them gets an [`IngressTable`] from the leader. The node's process `discod ingress` needs only this table to answer
+//! Each node that serves them gets an [`IngressTable`] from the leader. The node's `discod ingress` process needs only this table to answer
 //! requests, so public services also work while the cluster has no leader.
 
 use super::{ids::TaskNumber, public::PublicName, secret::SecretValue};
@@ -17,12 +17,12 @@ pub struct IngressTable {
     pub routes: Vec<Route>,
     #[n(1)]
     pub certificates: Vec<ServedCertificate>,
-    /// The thumbprint of the cluster's ACME account key. With it, each node answers each http-01 challenge (RFC 8555, 8.3). Empty: none.
+    /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01 challenge (RFC 8555, 8.3). Empty: none.
     #[n(2)]
     pub thumbprint: String,
 }
 
-/// Where requests for one public name lead.
+/// Where requests for one public name are routed.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Route {
     #[n(0)]
@@ -36,7 +36,7 @@ pub struct Route {
     /// Set if `name` is not the service's first public name. The node then redirects visitors to this first name.
     #[n(3)]
     pub redirect: Option<PublicName>,
-    /// Lines `user:password`, one of which visitors must know. Empty: the secret is not set, so no visitor may pass.
+    /// The accepted logins, one `user:password` per line. Empty: the secret is not set, so no visitor may pass.
     #[n(4)]
     pub logins: Option<SecretValue>,
     /// How long the service may take to begin its answer.

@@ -26,7 +26,7 @@ pub struct InstanceRecord {
     pub node: Option<NodeId>,
     #[n(7)]
     pub launched_ms: u64,
-    /// The last failure of its launch, start or termination, as text for the user.
+    /// The most recent error from launching, starting or terminating the instance, as text for the user.
     #[n(8)]
     pub problem: String,
     /// When `state` last changed.
@@ -91,7 +91,7 @@ impl InstanceDesired {
     }
 }
 
-/// Why the plan ends a machine by itself.
+/// Why the plan terminates a machine automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndReason {
@@ -119,7 +119,7 @@ pub struct InstanceSeen {
     pub memory: Option<u64>,
 }
 
-/// Where the cluster's public address leads.
+/// Where the cluster's public address is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attached {
     /// The instance that has the address.
@@ -146,6 +146,6 @@ pub mod parameter {
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
     pub const SPOT: &str = "spot";
-    /// The provider's name of the cluster's public address.
+    /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
 }

@@ -65,7 +65,7 @@ pub enum Input {
     Persisted {
         number: u64,
     },
-    /// The disk of the store has only this many bytes free. `None`: it has enough again.
+    /// The store's disk has only this many bytes free. `None`: it has enough free space again.
     DiskFree(Option<u64>),
     /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
     StoreFailed {
@@ -180,7 +180,7 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member that knows no leader has answered this node's report with the members' addresses.
+    /// A member has answered this node's report with the addresses of all members, because it knows no leader.
     MembersNamed(Vec<ManagerAddress>),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
@@ -297,7 +297,7 @@ pub enum Effect {
     },
     /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
-    /// Delete the repository with this number from its bucket; answered by `VolumeDeleted`.
+    /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
     /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.
     UploadBackup {
@@ -338,9 +338,9 @@ pub enum Effect {
     Assignment(Orders),
     /// A call for the runtime.
     Task(TaskCall),
-    /// Which connections this node must carry for its tasks. It replaces the former table.
+    /// The connections that this node must forward for its tasks. Replaces the previous table.
     Links(LinkTable),
-    /// Which public names this node must serve. It replaces the former table.
+    /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.
     Images(Vec<Image>),
@@ -349,8 +349,8 @@ pub enum Effect {
         id: u64,
         notice: Notice,
     },
-    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. In addition, one call for a
-    /// waiting user may run at the same time: `disco eval`, or the `configure` of `disco plan`.
+    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One interactive call, for
+    /// which a user is waiting, may run alongside it: `disco eval`, or the `configure` of `disco plan`.
     Script {
         id: u64,
         call: ScriptCall,
@@ -456,15 +456,15 @@ pub struct Keyring {
     /// PKCS#8 DER of the CA's key.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca_key: Vec<u8>,
-    /// 32 bytes: derives launch tokens.
+    /// 32 bytes, used to derive launch tokens.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub join_key: Vec<u8>,
-    /// 32 bytes: encrypts secrets at rest.
+    /// 32 bytes, used to encrypt secrets at rest.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub secrets_key: Vec<u8>,
     #[n(3)]
     pub epoch: u32,
-    /// The next keys, while one CA replaces another.
+    /// The new CA's keys, while the CA is being replaced.
     #[n(4)]
     pub next: Option<NextKeys>,
 }

@@ -21,18 +21,17 @@ impl Lease {
         spec.container.as_ref()?.lease_ms.map(Lease)
     }
 
-    /// The node asks for a new lease after this time.
+    /// The node asks for a new lease after this much time.
     pub fn renewed_after_ms(self) -> u64 {
         self.0 / 10
     }
 
-    /// The daemon gives the task its stop signal after this time.
+    /// The daemon sends the task its stop signal after this much time.
     pub fn stopped_after_ms(self) -> u64 {
         self.0 / 3 * 2
     }
 
-    /// The runner kills the task after this time. The rest of the lease is a margin for clocks of different speeds, and for the kill
-    /// itself.
+    /// The runner kills the task after this much time. The rest of the lease is a margin for clock drift and for the kill itself.
     pub fn killed_after_ms(self) -> u64 {
         self.0 / 6 * 5
     }

@@ -1,18 +1,18 @@
-//! All limits in one place. They bound every size, queue and time that input from outside could increase. The names contain the units:
-//! bytes, milliseconds, or the things that are counted.
+//! All limits in one place. They bound every size, queue length and duration that outside input could increase. The names contain the
+//! units: bytes, milliseconds, or the things that are counted.
 
 /// The length of one Raft tick.
 pub const TICK_MS: u64 = 50;
 /// A node that was silent for this long is lost (unless its provider reports "stopped" earlier).
 pub const LOST_AFTER_MS: u64 = 5_000;
-/// After a node was silent for this long, the provider is asked whether the node's process hangs.
+/// Once a node has been silent for this long, the provider is asked whether the node's process is hung.
 pub const HANGS_AFTER_MS: u64 = 10_000;
-/// A better node replaces a voter only after the node has been ready, and the set of voters unchanged, for this long.
+/// Before a better node replaces a voter, the node must have been ready for this long, and the set of voters must have been stable for just
+/// as long.
 pub const SWAP_AFTER_MS: u64 = 60_000;
 /// A node that joined but has not reported since is removed after this long.
 pub const JOIN_EXPIRES_AFTER_MS: u64 = 600_000;
-/// The memory size that a node reports about itself is used to choose managers only once the node has reported the same value for this
-/// long.
+/// A node must report the same memory size for this long before that size is taken into account when choosing managers.
 pub const CLAIM_WAITS_MS: u64 = 600_000;
 /// If a daemon gets no answer from a manager for this long after its start, it follows the last orders that it stored.
 pub const ALONE_AFTER_MS: u64 = 30_000;
@@ -20,9 +20,9 @@ pub const ALONE_AFTER_MS: u64 = 30_000;
 pub const OLDER_PROGRAMS_MS: u64 = 3_600_000;
 /// Clocks that differ by at most this much count as equal, because a message may be delayed by about as much.
 pub const CLOCK_TOLERANCE_MS: u64 = 10_000;
-/// How long most voters' clocks must show an earlier time than the cluster's before the cluster's time is set back.
+/// The cluster's time is set back once it has been ahead of most voters' clocks for this long.
 pub const SET_BACK_AFTER_MS: u64 = 60_000;
-/// A problem is posted to the address in `notify` after it has lasted this long. Its end is posted after it has been absent this long.
+/// A problem is posted to the address in `notify` after it has lasted this long. It is posted as resolved after it has been gone this long.
 pub const NOTICE_AFTER_MS: u64 = 20_000;
 /// The first second of 2025: a clock that shows an earlier time was never set.
 pub const CLOCKS_SET_SINCE_MS: u64 = 1_735_689_600_000;
@@ -37,8 +37,8 @@ pub const LOG_ENTRIES_KEPT: u64 = 64;
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
 /// Maximum size of one encoded snapshot of the state.
 pub const SNAPSHOT_BYTES_MAX: usize = 8 * 1024 * 1024;
-/// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data that nodes and the plan
-/// add has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
+/// Soft cap on the encoded state. Above it, commands that add user data (keys, modules, services) are refused. Data added by nodes and by
+/// the plan has its own limits, and fits into the rest of `SNAPSHOT_BYTES_MAX`.
 pub const STATE_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX / 8 * 5;
 /// Maximum size of the cluster's own backup: a snapshot plus the overhead of its encryption. The backup is sent in pieces.
 pub const BACKUP_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX + 64 * 1024;
@@ -49,7 +49,7 @@ pub const RAFT_MESSAGE_BYTES_MAX: usize = 448 * 1024;
 pub const NODES_MAX: usize = 64;
 pub const MANAGERS_MAX: usize = 7;
 pub const INSTANCES_MAX: usize = 128;
-/// The URL for notices.
+/// Maximum length of the URL to which notices are posted.
 pub const NOTIFY_BYTES_MAX: usize = 1024;
 /// Maximum number of problems that were posted and have not ended. Further problems are only counted in the notice.
 pub const NOTICED_MAX: usize = 32;
@@ -84,8 +84,8 @@ pub const KV_BYTES_MAX: usize = 1024 * 1024;
 /// Maximum size of one secret.
 pub const SECRET_BYTES_MAX: usize = 16 * 1024;
 pub const SECRETS_MAX: usize = 256;
-/// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must fit into `WIRE_MESSAGE_BYTES_MAX`
-/// with its tasks.
+/// Maximum size of all secrets together, encrypted. A node's orders may contain all of them, and must still fit into
+/// `WIRE_MESSAGE_BYTES_MAX` along with the node's tasks.
 pub const SECRETS_BYTES_MAX: usize = 128 * 1024;
 
 /// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
@@ -119,9 +119,9 @@ pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
 pub const ARTIFACT_FETCH_MS_MAX: u64 = 300_000;
 
-/// Maximum number of connections of members and administrators that a node serves at once.
+/// Maximum number of connections from members and administrators that a node serves at once.
 pub const CONNECTIONS_MAX: usize = 64;
-/// Maximum number of connections of callers without a certificate of the cluster, such as joining nodes, that a node serves at once.
+/// Maximum number of concurrent connections to a node from callers that have no cluster certificate, such as joining nodes.
 pub const UNKNOWN_CALLERS_MAX: usize = 16;
 /// Maximum numbers of concurrent TLS handshakes, and of connections that have not sent a complete ClientHello yet.
 pub const HANDSHAKES_MAX: usize = 96;
@@ -140,7 +140,7 @@ pub const SCRIPT_MODULES_MAX: usize = 64;
 pub const SCRIPT_FRAME_BYTES_MAX: usize = 1024 * 1024;
 /// How deep a value in such a message may be nested.
 pub const SCRIPT_VALUE_DEPTH_MAX: usize = 64;
-/// Maximum time that a script may run without a pause. A longer run counts as an endless loop.
+/// Maximum time that a script may run without yielding. A longer run counts as an endless loop.
 pub const SCRIPT_BUSY_MS_MAX: u64 = 10_000;
 /// Total running time of one hook; waiting does not count.
 pub const SCRIPT_TIME_MS_MAX: u64 = 30_000;
@@ -165,7 +165,7 @@ pub const SCRIPT_REQUESTS_MAX: usize = 256;
 pub const FETCHES_MAX: usize = 8;
 pub const FETCH_BODY_BYTES_MAX: usize = 1024 * 1024;
 pub const FETCH_TIMEOUT_MS: u64 = 30_000;
-/// Maximum number of programs that a script's function `run` executes at once; others wait for their turn.
+/// Maximum number of programs that a script's `run` function executes at once; others wait for their turn.
 pub const EXTERNAL_COMMANDS_MAX: usize = 16;
 pub const EXTERNAL_COMMAND_OUTPUT_BYTES_MAX: usize = 1024 * 1024;
 pub const EXTERNAL_COMMAND_TIMEOUT_MS: u64 = 60_000;
@@ -183,13 +183,13 @@ pub const LOG_LINES_PER_SECOND: u64 = 100;
 /// The same for log lines from scripts.
 pub const SCRIPT_LOG_LINES_BURST: u64 = 200;
 pub const SCRIPT_LOG_LINES_PER_SECOND: u64 = 20;
-/// A daemon's own log file. Above this size, only the newest eighth is kept.
+/// Maximum size of the daemon's own log file. Above this size, only the newest eighth is kept.
 pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
 /// Maximum number of projects of a cluster, including the first one. A project whose hooks run for a long time has a script executor of its
 /// own.
 pub const PROJECTS_MAX: usize = 16;
-/// Scripts run one at a time. If one takes longer than this, the next project's script starts beside it.
+/// Scripts run one at a time. If one takes longer than this, the next project's script starts in parallel.
 pub const SCRIPT_TURN_MS: u64 = 250;
 pub const SERVICES_MAX: usize = 128;
 /// Maximum number of services, including removed ones, whose user numbers the state remembers.
@@ -227,8 +227,8 @@ pub const ORDER_MS_MAX: u64 = 24 * 3_600_000;
 /// Maximum sizes of the root certificate (PEM) for an authority's own server, and of the URL of the authority's directory.
 pub const AUTHORITY_ROOT_BYTES_MAX: usize = 8 * 1024;
 pub const AUTHORITY_URL_BYTES_MAX: usize = 256;
-/// The minimum time that a task of a public service keeps running after other tasks have taken over. Within about a second, no node sends
-/// it new requests. After this time, the runner waits for the requests that have begun (`TaskCall::Stop`).
+/// The minimum time that a task of a public service keeps running after other tasks have taken over. Nodes stop sending it new requests
+/// within about a second. Once `DRAIN_MS` has passed, the runner waits for requests that are still in flight (`TaskCall::Stop`).
 pub const DRAIN_MS: u64 = 3_000;
 /// Limits for public names: the number of hosts, the number of names (host plus path), the length of a host, and the length of a path.
 pub const PUBLIC_HOSTS_MAX: usize = 64;
@@ -269,11 +269,11 @@ pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// repositories is deleted.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
 /// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
-/// repository is deleted. `keep` in cluster.js sets another time, within the next two limits.
+/// repository is deleted. `keep` in cluster.js overrides this duration, within the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
-/// How many copies before the newest one the state lists: for one repository, and for all together. Each takes 20 bytes.
+/// How many earlier copies (those before the newest) the state lists, per repository and in total. Each takes 20 bytes.
 pub const EARLIER_COPIES_PER_REPOSITORY_MAX: usize = 64;
 pub const EARLIER_COPIES_MAX: usize = 4096;
 /// The shortest `on_loss.restore`. The lease of a task must outlast the election of a leader.
@@ -286,11 +286,11 @@ pub const COPY_EVERY_MS_MIN: u64 = 900_000;
 /// The default and the minimum of `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub const COPY_RATE_MIN: u64 = 64 << 10;
-/// Maximum length of the rule of a node's time zone.
+/// Maximum length of a node's time zone rule.
 pub const ZONE_BYTES_MAX: usize = 64;
-/// Maximum size of a copy's data that waits on the local disk for its upload.
+/// Maximum amount of data that a copy may spool on the local disk before uploading it.
 pub const COPY_SPOOL_BYTES_MAX: u64 = 1024 * 1024 * 1024;
-/// How long the leader waits for the end of one copy.
+/// How long the leader waits for one copy to finish.
 pub const COPY_MS_MAX: u64 = 24 * 3_600_000;
 /// How long the data of a removed volume is kept, so that a user can restore it.
 pub const VOLUME_KEPT_MS: u64 = 7 * 24 * 3_600_000;
@@ -316,13 +316,13 @@ pub const TASK_LOGS_KEPT: usize = 16;
 pub const TASK_LOG_LINE_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of programs that `disco exec` runs on one node at once.
 pub const EXECS_MAX: usize = 16;
-/// Maximum number of connections of `disco forward` that lead through one node or end there. Each needs a connection to the node's port.
+/// Maximum number of `disco forward` connections that pass through one node or end there. Each needs a connection to the node's port.
 pub const TUNNELS_MAX: usize = 24;
 /// Maximum number of streams of task logs that one node serves at once.
 pub const LOG_STREAMS_MAX: usize = 16;
 
-/// Maximum number of layers of one image. With more layers, the options of its overlay mount would not fit into the page that mount(2)
-/// takes.
+/// Maximum number of layers of one image. With more layers, the options of its overlay mount would not fit into the single memory page that
+/// mount(2) accepts.
 pub const IMAGE_LAYERS_MAX: usize = 127;
 /// Maximum size of an image's index, manifest or configuration, as JSON.
 pub const IMAGE_MANIFEST_BYTES_MAX: usize = 4 * 1024 * 1024;
@@ -359,5 +359,5 @@ pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
 pub const IMAGE_SOURCES_MAX: usize = 8;
 /// Maximum number of image files that a node sends to other nodes at the same time.
 pub const IMAGE_FILES_SENT_MAX: usize = 6;
-/// Maximum number of files in an archive with an image.
+/// Maximum number of files in an image archive.
 pub const IMAGE_ARCHIVE_FILES_MAX: usize = 10_000;

@@ -1,6 +1,6 @@
 //! Links: connections from a task to the services that it names in `links`, on any node.
 //!
-//! Each node gets a [`LinkTable`] from the leader. The node's process `discod links` forwards the connections according to this table. It
+//! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
 //! never has to ask a manager, so links also work while the cluster has no leader.
 
 use super::ids::{NodeId, TaskNumber};
@@ -8,7 +8,7 @@ use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
 
-/// What a node must know to forward the connections of its tasks, and the connections to its tasks.
+/// What a node must know to forward connections from and to its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkTable {
     /// The links of this node's tasks.
@@ -23,7 +23,7 @@ pub struct LinkTable {
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
-    /// The public services for which this node accepts visitors. The process `discod ingress` asks for connections to them.
+    /// The public services for which this node accepts visitors. The `discod ingress` process asks for connections to them.
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
@@ -139,8 +139,8 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// The loopback address of a task's link with this index. Each task with a network of its own has the same addresses: they exist only
-/// inside its network namespace.
+/// The loopback address of a task's link with this index. All tasks with their own network use the same addresses, which exist only inside
+/// each task's network namespace.
 pub const fn link_address(index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 80, 0, index + 1)
 }

@@ -23,7 +23,7 @@ use alloc::{
 /// a dot.
 pub const LIST: &str = ".files";
 
-/// Whether the image with this name has files from beside cluster.js.
+/// Whether this is the name of an image that holds files uploaded with cluster.js.
 pub fn is_image_name(name: &str) -> bool {
     image::owner(name).is_some() && name.ends_with(FILES_SUFFIX)
 }
@@ -68,7 +68,7 @@ impl FileList {
         FileList(modules.get(LIST).map(|text| text.lines().filter_map(line).collect()).unwrap_or_default())
     }
 
-    /// The images with the content, under their names in the cluster.
+    /// The images that hold the packed content, named as they are in the cluster.
     pub fn images(&self, project: &Project) -> Vec<Image> {
         let image = |(path, found): (&String, &Found)| match found {
             Found::File(packed) | Found::Folder(Some(packed)) => {

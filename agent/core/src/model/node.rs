@@ -67,12 +67,12 @@ pub struct NodeRecord {
     /// The role that an administrator chose for the node; `None`: the cluster decides.
     #[n(18)]
     pub preference: Option<Role>,
-    /// Reported only while one CA replaces another.
+    /// Reported only while the CA is being replaced.
     #[n(19)]
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
-    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded since the command kind
-    /// `KIND_OF_DESCRIPTIONS`.
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once `KIND_OF_DESCRIPTIONS` is
+    /// allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
 }
@@ -131,14 +131,14 @@ impl Role {
 /// Which Unix users a node's tasks run as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TaskUsers {
-    /// The node has not reported this to the present leader yet.
+    /// The node has not reported this to the current leader yet.
     #[default]
     Unknown,
     /// Each service has a user of its own.
     Own,
     /// All tasks run as the daemon's user.
     Daemon,
-    /// Like `Daemon`, but only because an earlier release has installed the machine.
+    /// Like `Daemon`, but only because the machine was set up by an earlier release.
     Former,
 }
 

@@ -21,7 +21,7 @@ impl Problem {
 /// The problems that were posted and have not ended since. Maps each problem's subject to its text.
 pub type Posted = BTreeMap<String, String>;
 
-/// One message to the address in the cluster's option `notify`.
+/// One message to the address in the cluster's `notify` option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     pub url: String,
@@ -30,7 +30,7 @@ pub struct Notice {
     pub is_first: bool,
     pub begun: Vec<Problem>,
     pub ended: Vec<Problem>,
-    /// Number of further new problems, for which the list of posted problems has no room.
+    /// The number of additional new problems that did not fit into the list of posted problems.
     pub more: usize,
 }
 

@@ -29,7 +29,7 @@ pub struct Programs {
 pub struct Trial {
     #[n(0)]
     pub program: String,
-    /// The process ends after this long unless the program is confirmed.
+    /// The process exits after this many seconds unless the program has been confirmed.
     #[n(1)]
     pub within_s: u32,
     #[n(2)]

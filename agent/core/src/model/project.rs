@@ -52,7 +52,7 @@ impl Project {
         }
     }
 
-    /// The reverse of `full_name`: how this project's files name the service.
+    /// The reverse of `full_name`: the service's name as written in this project's files.
     pub fn short_name<'a>(&self, full_name: &'a str) -> Cow<'a, str> {
         match split(full_name) {
             (project, short) if project == self.0 => short.into(),

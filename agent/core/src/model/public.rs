@@ -1,4 +1,4 @@
-//! The option `public` of a service: the names at which the internet reaches it.
+//! A service's `public` option: the names under which it is reachable from the internet.
 
 use super::{
     limits::{PUBLIC_HOST_BYTES_MAX, PUBLIC_PATH_BYTES_MAX},
@@ -21,14 +21,14 @@ pub struct Public {
     /// At least one. Requests to the others are redirected to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
-    /// The name of a secret of the service's project. Its lines are `user:password`, and visitors must know one of them.
+    /// The name of a secret in the service's project. It holds one `user:password` per line, and visitors must log in with one of them.
     #[n(1)]
     pub password: Option<String>,
     /// How long the service may take to begin its answer.
     #[n(2)]
     pub timeout_ms: Option<u64>,
-    /// The name of a secret of the service's project, which holds a certificate for all names and its private key. If this is set, the
-    /// cluster orders no certificate.
+    /// The name of a secret in the service's project. It holds a certificate for all names, and the matching private key. If this is set,
+    /// the cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
 }
@@ -81,7 +81,7 @@ impl PublicName {
             return Err("`*` can only be the first part, like in \"*.example.org\"".into());
         }
         if !host.is_ascii() {
-            return Err("write the name as DNS has it, like \"xn--bcher-kva.example\"".into());
+            return Err("write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\"".into());
         }
         if host.contains(':') {
             return Err("leave out the port: services are public at the ports 80 and 443".into());

@@ -38,7 +38,7 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A certificate that may apply this project and do nothing else.
+    /// A certificate that only allows applying this project.
     Deploy(Project),
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
@@ -85,8 +85,8 @@ pub enum Request {
         project: Project,
         expression: String,
     },
-    /// Continue on this node without these managers, which are gone for good. If the list is empty, the answer only names the managers that
-    /// this node cannot reach. Never forwarded.
+    /// Recover the cluster on this node, without the managers in `lost`, which are gone for good. If the list is empty, the answer only
+    /// names the managers that this node cannot reach. Never forwarded.
     Recover {
         lost: Vec<NodeId>,
     },
@@ -99,7 +99,7 @@ pub enum Request {
         content: SecretValue,
         nodes: u32,
     },
-    /// The secrets that a task of this node names. Only the daemon itself may ask; no network request is translated into this variant.
+    /// The secrets used by one of this node's tasks. Only the daemon itself may ask; no network request is translated into this variant.
     TaskSecrets(TaskNumber),
     /// The login that a project uses for a registry (`Image::registry`), from this manager's copy of the state. Only the daemon itself may
     /// ask.
@@ -109,7 +109,7 @@ pub enum Request {
     },
     /// The secret of the repository with this number. Only the daemon itself may ask.
     CopiesSecret(u64),
-    /// From which nodes this node can get the image with this digest. Only the daemon itself may ask.
+    /// The nodes from which this node can fetch the image with this digest. Only the daemon itself may ask.
     ImageSources(Digest),
 }
 
@@ -136,7 +136,8 @@ pub enum Op {
     /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader gives them to
     /// all managers first.
     CaRotate(Box<NextKeys>),
-    /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides up to which kind.
+    /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides which kinds to
+    /// allow.
     UpgradeFinish,
     /// The leader encrypts the value.
     SecretSet { project: Project, name: String, value: SecretValue },
@@ -221,8 +222,8 @@ pub enum Answer {
         calls_back: bool,
         log: LogFacts,
     },
-    /// The answer of a member that knows no leader to a node's report. It contains the newest known address of each member. A report that
-    /// comes from a leader always gets this answer, but without addresses.
+    /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. A report
+    /// that comes from a leader always gets this answer, but without addresses.
     Leaderless {
         members: Vec<Peer>,
         log: LogFacts,
@@ -271,7 +272,7 @@ pub enum Answer {
 pub struct ImageSources {
     /// Other nodes that may have it, with their addresses.
     pub nodes: Vec<(NodeId, String)>,
-    /// Whether `nodes` has all nodes with the image. If not, it has only managers, which can name further nodes.
+    /// Whether `nodes` lists all nodes that have the image. If not, it lists only managers, which can name further nodes.
     pub is_complete: bool,
     /// A user has pushed the image, so no registry has it. Only managers know this.
     pub is_pushed: bool,
@@ -339,7 +340,7 @@ pub enum View {
     Tokens(Vec<TokenRecord>),
     Events(Vec<Event>),
     Member(MemberView),
-    /// `None`: the cluster keeps no list before its upgrade is finished.
+    /// `None`: the cluster keeps no list until its upgrade is finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
 }
@@ -396,7 +397,7 @@ pub struct WrongClock {
     pub ahead_ms: i64,
 }
 
-/// One CA that is replacing another.
+/// The progress of a CA replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationView {
     pub stage: Stage,
@@ -444,7 +445,7 @@ pub struct UserChange {
     pub subject: String,
     /// What changes, and after which step, as text for the user.
     pub detail: String,
-    /// Files that the service's declaration names. Its new user may be unable to use them.
+    /// The files mentioned in the service's declaration. Its new user may be unable to use them.
     pub paths: Vec<String>,
 }
 

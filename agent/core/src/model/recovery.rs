@@ -9,7 +9,7 @@ pub struct Survivor<Id> {
     pub missing: Vec<Id>,
 }
 
-/// Returns the position in `survivors` of the node that must continue, and the lost managers that this node must continue without.
+/// Chooses the node that must continue. Returns its index in `survivors`, and the managers that count as lost.
 ///
 /// Among the logs with the newest term, the longest one contains every acknowledged entry that any survivor has. Raft uses the same rule to
 /// vote. A node that answers is not lost, even if other nodes cannot reach it.

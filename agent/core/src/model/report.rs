@@ -23,7 +23,7 @@ pub struct Report {
     pub member: Option<MemberId>,
     /// Every task on the node, in its current state.
     pub tasks: Vec<TaskSeen>,
-    /// How long the node waited for the answers to its last reports, in milliseconds; `None` before the first answer.
+    /// A moving average of how long the node waited for its reports to be answered, in milliseconds; `None` before the first answer.
     pub round_trip_ms: Option<u32>,
     pub certificate_status: CertificateStatus,
     /// What the node's wall clock shows; 0: an older build does not send it.
@@ -36,7 +36,7 @@ pub struct Report {
     pub labels: BTreeMap<String, String>,
     /// Addresses of managers to which the node has just failed to send this report. The driver fills this.
     pub unreached: Vec<String>,
-    /// The highest log index that the node has applied or has got orders for; 0: an older build does not send it.
+    /// The highest log index that the node has applied, or for which it has received orders; 0: an older build does not send it.
     pub applied: u64,
     /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
     pub leads: bool,
@@ -56,10 +56,10 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// What a member says about its log when it answers a report. An older build sends nothing, which gives the default.
+/// What a member says about its log when it answers a report. An older build sends nothing, in which case the default is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogFacts {
-    /// The number of recoveries from the loss of most managers.
+    /// How many times the cluster has been recovered after losing a majority of its managers.
     #[n(0)]
     pub epoch: u32,
     #[n(1)]

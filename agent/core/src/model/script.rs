@@ -82,7 +82,7 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// Returns the command kind that is needed for a log command with this declaration.
+    /// Returns the kind of a log command that contains this declaration.
     pub fn kind(&self) -> u32 {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
@@ -96,13 +96,13 @@ impl Declaration {
         containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
     }
 
-    /// The images that `disco apply` makes of files and folders beside cluster.js, as cluster.js names them.
+    /// The images that `disco apply` builds from files and folders beside cluster.js, named as in cluster.js.
     pub fn local_images(&self) -> BTreeSet<String> {
         let names = self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
         names.filter(|name| name.starts_with("./")).cloned().collect()
     }
 
-    /// The files and folders beside cluster.js whose content the declaration lacks, as cluster.js names them.
+    /// The files and folders beside cluster.js whose content is missing from the declaration, named as in cluster.js.
     pub fn missing_files(&self) -> BTreeSet<String> {
         let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()

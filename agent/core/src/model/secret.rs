@@ -1,4 +1,4 @@
-//! Secrets: values that users set with `disco secret set`. Only tasks that name a secret get it.
+//! Secrets: values that users set with `disco secret set`. A task gets only the secrets that its spec refers to.
 //!
 //! Each secret belongs to one project. The log and the replicated state contain secrets in encrypted form only (`logic/seal.rs`).
 //! The leader decrypts those that a node's tasks need, and sends them together with the node's orders.
@@ -105,7 +105,7 @@ pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result
     Ok(secrets)
 }
 
-/// The command of a service, with the values of the secrets in it.
+/// Returns the service's command with the secrets' values filled in.
 pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     let mut command = spec.command.clone();
     for (at, name) in spec.command_secrets.iter().flatten() {

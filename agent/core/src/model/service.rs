@@ -54,7 +54,7 @@ pub fn single_of(name: &str) -> Option<&str> {
     name.split_once(SINGLE).map(|(service, _)| service)
 }
 
-/// A service's declaration, parsed and checked when it arrives. A field's name ends with its unit, like `_ms`.
+/// A service's declaration, parsed and checked when it arrives. Field names end with their unit, like `_ms`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ServiceSpec {
     /// Program and arguments, no shell.
@@ -271,7 +271,7 @@ impl ServiceSpec {
         self.env_secrets.iter().flat_map(BTreeMap::values).chain(arguments).chain(files).map(String::as_str)
     }
 
-    /// Returns the service's volumes and the node's folders that it writes to. This data binds the service to the node that stores it.
+    /// Returns the volumes and the writable node folders that the service mounts. This data binds the service to the node that stores it.
     /// Folders are left out if the service has several copies, because the copies use the same path on different nodes on purpose.
     pub fn data(&self) -> impl Iterator<Item = &str> {
         let single = matches!(self.replicas, Replicas::Count(0 | 1));
@@ -287,8 +287,8 @@ impl ServiceSpec {
         !self.has_public_port() && self.may_start_first()
     }
 
-    /// Whether an update may start a new copy before it stops an old one. A container with public TCP ports may, but its new copy needs a
-    /// different node. The ports stay reachable, because every node forwards them to the copy, wherever the copy runs.
+    /// Whether an update may start a new copy before it stops an old one. This is allowed for a container with public TCP ports, but the
+    /// new copy needs a different node. The ports stay reachable, because every node forwards them to wherever the copy runs.
     pub fn may_start_first(&self) -> bool {
         // A container in the node's network opens its ports directly on the node, so two copies would conflict.
         let uses_node_network = self.container.as_ref().is_some_and(|container| container.host_network);
@@ -444,7 +444,7 @@ pub struct ServiceRecord {
     /// processes may keep running.
     #[n(1)]
     pub version: u64,
-    /// The specs by version. Kept are the newest version, the last version that was rolled out completely, the version that `rollback`
+    /// The specs by version. The map keeps the newest version, the last version that was rolled out completely, the version that `rollback`
     /// restores, and the versions of existing tasks.
     #[n(2)]
     pub specs: BTreeMap<u64, ServiceSpec>,
@@ -465,7 +465,7 @@ pub struct ServiceRecord {
     /// `None`: the service has no schedule.
     #[n(8)]
     pub runs: Option<Box<Runs>>,
-    /// The version that the latest restart or change of a secret created. Tasks of earlier versions must be replaced, even if a later
+    /// The version created by the most recent restart or secret change. Tasks of earlier versions must be replaced, even if a later
     /// version has the same program.
     #[n(9)]
     pub renewed: Option<u64>,

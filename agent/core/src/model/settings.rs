@@ -1,5 +1,5 @@
-//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that log commands of kind N
-//! introduced.
+//! The options of `new Cluster({...})`, which are part of the replicated state. "(kind N)" marks a field that was introduced with command
+//! kind N.
 
 use super::{certificate::CertificateAuthority, dns::DnsProvider};
 use alloc::{collections::BTreeMap, string::String};
@@ -12,7 +12,7 @@ pub struct Settings {
     pub managers: u32,
     #[n(1)]
     pub min_nodes: u32,
-    /// Maximum number of instances. It limits the costs.
+    /// Maximum number of instances. This caps the cost.
     #[n(2)]
     pub max_nodes: u32,
     #[n(3)]

@@ -49,8 +49,8 @@ impl TaskRecord {
         matches!(self.seen.state, TaskState::Running | TaskState::Exited)
     }
 
-    /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks need no replacement, because too few
-    /// nodes are alive to run one. For a task on a lost node, the node's last report is used until the leader stops the tasks of that node.
+    /// Whether the task needs no replacement. Updates and placement use this. Paused and held tasks count as up, because a replacement
+    /// could not run either. For a task on a lost node, the node's last report is used until the leader stops the tasks of that node.
     pub fn is_up(&self) -> bool {
         self.does_its_job() || matches!(self.seen.state, TaskState::Paused | TaskState::Held)
     }
@@ -67,7 +67,7 @@ impl TaskRecord {
         waits && !self.started && self.seen.restarts == 0 && self.seen.error.is_empty() && is_present(node)
     }
 
-    /// Whether new connections may lead to the task. An unhealthy task gets no new connections, even while its processes still run.
+    /// Whether new connections may be sent to the task. An unhealthy task gets no new connections, even while its processes still run.
     pub fn takes_connections(&self, node: Option<NodeState>) -> bool {
         self.wanted && self.still_answers(node)
     }
@@ -110,14 +110,14 @@ pub struct TaskSeen {
     /// The progress in percent while the node downloads the task's image, or the image of the service's next version.
     #[n(7)]
     pub fetched: Option<u8>,
-    /// A later version of the service whose image the node has downloaded. An update to that version may now stop the task.
+    /// Set to a later version of the service once the node has downloaded that version's image. An update to that version may now stop the
+    /// task.
     #[n(8)]
     pub ready_for: Option<u64>,
-    /// The TCP ports on which the task listens in its own network. `None`: it has no own network, or its node has not checked the ports
-    /// yet.
+    /// The TCP ports on which the task listens in its own network. `None`: it has no such network, or its node has not checked yet.
     #[n(9)]
     pub listening: Option<Vec<u16>>,
-    /// The error of a failed health check: why the task does not count as running yet, or why it was restarted last.
+    /// The error of a failed health check: why the task does not count as running yet, or why it was last restarted.
     #[n(10)]
     pub unhealthy: Option<String>,
 }
@@ -246,7 +246,7 @@ pub struct TaskOrder {
 /// The image of a service's next version. The node of the current task downloads the image before an update stops that task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct NextImage {
-    /// The present task.
+    /// The current task.
     #[n(0)]
     pub task: TaskNumber,
     #[n(1)]
@@ -283,7 +283,7 @@ pub struct Orders {
     #[n(4)]
     #[cbor(default)]
     pub next_images: Vec<NextImage>,
-    /// The links between services whose connections the node forwards for its tasks.
+    /// The link connections that the node forwards for its tasks.
     #[n(5)]
     #[cbor(default)]
     pub links: Box<LinkTable>,
@@ -361,7 +361,7 @@ pub enum TaskEvent {
         #[n(1)]
         image: ImageNews,
     },
-    /// The result of a health check. Every failure is reported, but a pass only if it is the first since the start or since a failure.
+    /// The result of a health check. All failures are reported, but only the first pass after the start or after a failure.
     #[n(9)]
     Checked {
         /// Why it has failed, as a message for the user. `None`: it has passed.
@@ -377,11 +377,11 @@ pub enum TaskEvent {
     Listening(#[n(0)] Vec<u16>),
 }
 
-/// Calls for the runtime driver. The driver answers each call with at least one `TaskEvent`, except `Pause`, `Forget`, `Secrets` and
-/// `Lease`.
+/// Calls for the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each call with at least one
+/// `TaskEvent`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
-    /// Start the task. Any earlier process of the task has ended. `Up` or `NotStarted` follows, and after `Up` later `Ended` or `Failed`.
+    /// Start the task. Any earlier process has ended. Answered by `NotStarted`, or by `Up` and eventually `Ended` or `Failed`.
     #[n(0)]
     Start {
         #[n(0)]

@@ -64,7 +64,7 @@ pub struct ShownToken {
 }
 
 impl ShownToken {
-    /// The token of a client that has this secret. `key` is the public key of the secret's key pair.
+    /// Builds the token that a client with this secret presents. `key` is the public key of the secret's key pair.
     pub fn new(secret: &str, key: TokenKey) -> ShownToken {
         let launch = secret.rsplit_once('.').map_or("", |(launch, _)| launch);
         ShownToken { key, launch: launch.into(), sent: false }

@@ -38,7 +38,7 @@ pub struct GivenUpVolume {
     /// When it was given up, or its import began.
     #[n(2)]
     pub since_ms: u64,
-    /// The time for keeping the data is over, and the volume's node must delete the data.
+    /// The retention time is over, and the volume's node must delete the data.
     #[n(3)]
     pub is_over: bool,
     /// If the volume's data is still arriving: the number that identifies this import.
@@ -52,7 +52,7 @@ pub struct GivenUpVolume {
     #[n(6)]
     #[cbor(default)]
     pub stays: bool,
-    /// A move or an import has replaced this volume. To restore it, the user must give its number, because its name is not accepted.
+    /// A move or an import has replaced this volume. The user can restore it only by number, not by name.
     #[n(7)]
     #[cbor(default)]
     pub is_replaced: bool,
@@ -86,9 +86,9 @@ pub struct VolumeView {
     pub record: VolumeRecord,
     /// The services whose newest version uses it.
     pub used_by: Vec<String>,
-    /// Its copies, by the numbers of their repositories.
+    /// The repositories that hold its copies, each with its number.
     pub copies: Vec<(u64, Repository)>,
-    /// The node to which it moves.
+    /// If the volume is being moved: the destination node and the current step.
     pub moves: Option<(NodeId, MoveStep)>,
 }
 
@@ -125,7 +125,7 @@ pub enum VolumeChange {
         name: String,
         #[n(1)]
         node: NodeId,
-        /// A random number, which the client that sent this change uses to find the new volume.
+        /// A random number that lets the requesting client find the new volume.
         #[n(2)]
         import: u64,
         /// Allow the import even if a volume with this name exists.
@@ -174,7 +174,7 @@ pub enum VolumeChange {
         node: NodeId,
         #[n(2)]
         repository: u64,
-        /// A random number, which the client that sent this change uses to find the new volume.
+        /// A random number that lets the requesting client find the new volume.
         #[n(3)]
         import: u64,
         /// The time of the copy; `None`: the newest one.
@@ -241,7 +241,7 @@ pub enum VolumeChange {
         #[n(1)]
         rule: String,
     },
-    /// Carries out the option `on_loss` after a volume's node was lost: prepares a new volume on another node, to be filled from a copy. If
+    /// Carries out the `on_loss` option after a volume's node was lost: prepares a new volume on another node, to be filled from a copy. If
     /// a service uses the volume together with other volumes, those volumes are replaced too.
     #[n(18)]
     Lost {

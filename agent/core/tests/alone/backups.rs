@@ -31,14 +31,14 @@ fn using(secret: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), secret.into())])), ..spec("a", 1) }
 }
 
-/// Returns a cluster that has a service, a secret and a key-value pair, and a backup of that cluster.
+/// Sets up a cluster with a service, a secret and a key-value pair. Returns the cluster and its backup.
 fn backed_up() -> (World, SecretValue) {
     let mut world = World::new();
     ["db", BACKUP_KEY].iter().for_each(|name| set(&mut world, name));
     world.set("web", using("db"));
     world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"v".into() }));
     world.advance(2_000);
-    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("the cluster has a passphrase") };
+    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("expected a backup: the passphrase is set") };
     (world, backup.content)
 }
 
@@ -63,7 +63,7 @@ fn a_new_cluster_takes_a_backup_once_and_its_versions_go_on() {
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
     world.advance(2_000);
     assert_eq!(world.secrets.values().map(|secrets| secrets["db"].as_text()).collect::<Vec<_>>(), [Some(PLAIN)]);
-    let View::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("the answer is a key") };
+    let View::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("expected a key-value answer") };
     let written = world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"new".into() }));
     assert!(version > 0 && matches!(written, Answer::Written { index, .. } if index > version), "{written:?}");
 

@@ -107,7 +107,7 @@ fn a_new_leader_decides_about_a_join_only_when_its_state_is_up_to_date() {
     let (labels, instance) = (BTreeMap::new(), None);
     let node = Joiner { id, name, address, public_key, cpus: 1, memory: 1, labels, instance, commands_known: KINDS_KNOWN };
 
-    // The disk contains the log entry that created the token, but does not record that this entry is committed. The disk is also slow, so
+    // Restart from a disk that contains the log entry for the token, but no record that the entry is committed. Make the disk slow, so that
     // join requests arrive before the node can act as the leader.
     let now = Now { mono: 1000, wall: 1_000_000 };
     let mut replica =

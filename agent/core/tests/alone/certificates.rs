@@ -63,7 +63,7 @@ impl World {
         self.certified(Certified::Ordered { authority, url: url.into(), key: key(url) });
         self.certified(Certified::Ready);
         let Some((_, CertificateCall::Continue { key: Some(sent), .. })) = &self.certificate_call else {
-            panic!("the order can be finalized: {:?}", self.certificate_call)
+            panic!("expected a call that finalizes the order: {:?}", self.certificate_call)
         };
         assert_eq!(*sent, key(url), "the certificate gets the key that belongs to its order");
         let from_ms = self.now.wall;
@@ -159,7 +159,7 @@ fn an_authority_never_issues_more_than_two_certificates_a_week_for_a_name() {
     }
     assert_eq!(world.step(), None);
     world.skip(7 * HOUR_MS);
-    assert_eq!(world.step(), None, "it may have issued two certificates, although none has arrived");
+    assert_eq!(world.step(), None, "no new order: the authority may have issued two certificates, although none has arrived");
 
     let certificates = Some(CertificateAuthority::new("staging", None));
     world.ask(Principal::Admin, Op::Command(Command::Configure(SettingsChange { certificates, ..SettingsChange::default() })));
@@ -215,5 +215,5 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     world.certified(brought(source));
     assert!(world.status(Query::Status).problems.is_empty());
     world.skip(75 * 24 * HOUR_MS);
-    assert!(world.status(Query::Status).problems[0].contains("set a new one"), "it ends in two weeks");
+    assert!(world.status(Query::Status).problems[0].contains("set a new one"), "the certificate expires in two weeks");
 }

@@ -45,7 +45,7 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     let mut world = World::new();
     world.set("web", public(&["a.org", "b.org"]));
     world.advance(1_000);
-    assert!(world.dns_call.is_none(), "people set the records");
+    assert!(world.dns_call.is_none(), "by default, the user sets the records by hand");
     world.choose_dns(DnsProvider::Route53);
     let set = [world.dns_answers(Ok(())), world.dns_answers(Ok(()))];
     assert_eq!(set, ["a.org", "b.org"].map(|name| (name.to_owned(), HERE.to_vec())));
@@ -62,11 +62,11 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     assert_eq!(world.dns_answers(Ok(())), ("a.org".to_owned(), HERE.to_vec()));
     assert!(world.dns_call.is_none());
     world.choose_dns(DnsProvider::Script);
-    assert_eq!(world.dns_answers(Ok(())).0, "a.org", "another provider does not have the records");
+    assert_eq!(world.dns_answers(Ok(())).0, "a.org", "the records must be set again with the new provider");
     world.choose_dns(DnsProvider::People);
     world.set("web", spec("a", 1));
     world.advance(1_000);
-    assert!(world.dns_call.is_none(), "the records belong to people again");
+    assert!(world.dns_call.is_none(), "the user manages the records by hand again");
 }
 
 #[test]

@@ -48,8 +48,8 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 #[test]
 fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
     let mut worker = World::new().without_cluster();
-    // Passes an input to the worker. Returns the new number of ports that the worker forwards to other nodes, if its table of links has
-    // changed. Also returns whether a task was started after that change.
+    // Passes an input to the worker. If that changes the worker's link table, returns how many ports it now forwards to other nodes. Also
+    // returns whether a task was started after that change.
     let mut handle = |input| {
         worker.replica.handle(input, worker.now);
         std::iter::from_fn(|| worker.replica.poll_effect()).fold((None, false), |(ports, starts), effect| match effect {

@@ -132,7 +132,7 @@ fn a_hook_that_loops_delays_no_other_project() {
     let mut world = World::new();
     apply(&mut world, "loops", "one", every.clone());
     apply(&mut world, "well", "one", every);
-    // Only calls of project `well` get a result. The leader may call either project first.
+    // Answer only the calls from project `well`. The leader may call either project first.
     let mut calls = 0;
     for _ in 0..200 {
         world.advance(50);
@@ -235,7 +235,7 @@ fn a_certificate_for_deploying_applies_one_project_and_does_nothing_else() {
     assert!(matches!(ask(plan("blog")), Answer::Planned { changes, .. } if changes.len() == 1));
     assert!(matches!(ask(write(1, change("blog", put()))), Answer::Written { .. }));
     let Answer::Read { view: View::Status(status), .. } = ask(Request::Read { stale: true, query: Query::Status }) else {
-        panic!("the certificate allows reading the status")
+        panic!("the certificate must allow reading the status")
     };
     let names: Vec<&str> = status.services.iter().map(|service| service.record.name.as_str()).collect();
     assert_eq!(names, ["blog/web"], "the status lists only the project's own services");
@@ -272,7 +272,7 @@ fn the_number_of_projects_is_limited_and_a_key_creates_a_project() {
     assert!(matches!(&answer, Answer::Refused { code: "limit", why } if why.contains("16 projects")), "{answer:?}");
 }
 
-/// Changes the cluster's state to that of a cluster from an earlier release whose upgrade is not finished.
+/// Makes the cluster look as if it came from an earlier release and had not finished its upgrade yet.
 fn before_upgrade(mut world: World) -> World {
     let snapshot = world.disk.snapshot.as_mut().expect("a new cluster has a snapshot");
     let mut state = State::decode(&snapshot.data).expect("the snapshot can be decoded");

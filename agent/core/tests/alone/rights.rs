@@ -1,4 +1,4 @@
-//! Tests which client may send which command, after its certificate was checked. `agent/tests/who_may.rs` tests the gRPC methods.
+//! Tests which commands each authenticated client may send. `agent/tests/who_may.rs` tests the gRPC methods.
 
 #[path = "../commands/samples.rs"]
 mod samples;

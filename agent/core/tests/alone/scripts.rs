@@ -186,7 +186,7 @@ fn timers_events_and_keys_call_the_registered_functions() {
             world.answer(Ok(ScriptReport::default()));
         }
     }
-    let started = seen.iter().find(|(number, _)| *number == 1).expect("an event tells that the task started");
+    let started = seen.iter().find(|(number, _)| *number == 1).expect("there is a `task.started` event");
     assert!(started.1.contains("\"name\":\"task.started\"") && started.1.contains("web.1"), "{}", started.1);
 }
 
@@ -240,7 +240,7 @@ fn options_of_the_script_replace_earlier_ones() {
     };
     let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
     world.answer(Ok(report(5)));
-    let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     let first = PlannedChange { sign: '~', subject: "cluster".into(), detail: "managers 3 -> 5".into() };
     assert_eq!(changes.first(), Some(&first));
 
@@ -272,7 +272,7 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
     );
     let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     let expected = UserChange {
         subject: "service web".into(),
         detail: "runs as the node's own user on n1, and as user 70002 after `disco bootstrap`".into(),
@@ -294,7 +294,7 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     let mut report = declares(&[("web", changed), ("cron", spec("c", 1))]);
     report.declared.as_mut().expect("just made").keys.insert("greeting".into(), "hi".into());
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     assert_eq!(error, "");
     let line = |sign, subject: &str, detail: &str| PlannedChange { sign, subject: subject.into(), detail: detail.into() };
     let expected = [

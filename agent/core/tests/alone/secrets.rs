@@ -1,4 +1,4 @@
-//! Tests secrets on a cluster of one node. `World` checks in addition that no secret is on the disk or in the `Debug` output of an effect.
+//! Tests secrets on a cluster of one node. `World` also checks that no secret appears on the disk or in the `Debug` output of an effect.
 
 use crate::world::{PLAIN, World, spec};
 use disco_core::model::{

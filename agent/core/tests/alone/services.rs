@@ -90,7 +90,7 @@ fn a_daemon_without_a_manager_follows_its_stored_orders_after_a_while() {
     world.advance(2_000);
     let assignment = world.assignment.clone().expect("the node has stored its orders");
     assert_eq!(assignment.tasks.len(), 3);
-    // The daemon starts again as a worker on the same machine: it has no seat, and no manager answers it.
+    // Restart the daemon as a worker on the same machine: it has no seat, and no manager answers it.
     let mut isolated = world.without_cluster();
     let number = *isolated.running.keys().next().expect("three tasks run");
     isolated.running.remove(&number);

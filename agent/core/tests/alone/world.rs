@@ -34,7 +34,7 @@ pub struct World {
     /// All running tasks, including those that the daemon has not found yet.
     pub running: BTreeMap<TaskNumber, TaskOrder>,
     pub started: u32,
-    /// The secrets with which each task was started last.
+    /// The secrets that each task was last started with.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     /// True once a secret was set. From then on, every effect and every write to the disk is checked for `PLAIN`.
     pub has_secrets: bool,
@@ -160,7 +160,7 @@ impl World {
 
     pub fn drain(&mut self) {
         while let Some(effect) = self.replica.poll_effect() {
-            assert!(!self.has_secrets || !format!("{effect:?}").contains(PLAIN), "a secret is shown: {effect:?}");
+            assert!(!self.has_secrets || !format!("{effect:?}").contains(PLAIN), "an effect leaks a secret: {effect:?}");
             match effect {
                 Effect::Persist { number, batch } => {
                     self.write(batch);
@@ -175,11 +175,11 @@ impl World {
                 Effect::Images(images) => self.images = images,
                 Effect::Certify { id, call } => {
                     let other = self.certificate_call.replace((id, call));
-                    assert!(other.is_none(), "two steps towards certificates are under way: {other:?}");
+                    assert!(other.is_none(), "only one certificate call may be pending: {other:?}");
                 }
                 Effect::SetDns { id, call } => {
                     let other = self.dns_call.replace((id, call));
-                    assert!(other.is_none(), "the records of two names are set at a time: {other:?}");
+                    assert!(other.is_none(), "only one DNS call may be pending: {other:?}");
                 }
                 Effect::UploadBackup { id, backup } => self.uploads.push((id, backup.0.folder.path)),
                 Effect::Task(call) => self.run(call),
@@ -244,7 +244,7 @@ impl World {
     pub fn write(&mut self, batch: Batch) {
         let written = batch.entries.iter().map(|entry| &entry.bytes).chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
         for bytes in written.filter(|_| self.has_secrets) {
-            assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret is written to the disk in plain text");
+            assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret was written to the disk in plain text");
         }
         if let Some(Seat::Take(member)) = batch.seat {
             self.disk = Restored { member: Some(member), ..Restored::default() };

@@ -51,7 +51,7 @@ fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
     let mut commands = BTreeSet::new();
     for (number, line) in lines.enumerate() {
         let parts: Vec<&str> = line.split(' ').collect();
-        let [term, entry, digest] = parts[..] else { panic!("{file}: a line must have three words, but is {line}") };
+        let [term, entry, digest] = parts[..] else { panic!("{file}: expected three words on the line, found: {line}") };
         let (index, term) = (number as u64 + 2, term.parse().expect("a term is a number"));
         let what = match entry.strip_prefix("members:") {
             Some(members) => {
@@ -100,5 +100,5 @@ fn the_recorded_logs_of_releases_still_give_the_same_states() {
 #[test]
 fn the_recorded_log_contains_every_command() {
     let refused: Vec<&str> = walk(LENGTH).carried_out.into_iter().filter(|(_, times)| *times == 0).map(|(name, _)| name).collect();
-    assert!(refused.is_empty(), "always refused: {refused:?}; `Walker::fit` in walk.rs gives a sample what it needs to be carried out");
+    assert!(refused.is_empty(), "always refused: {refused:?}; extend `Walker::fit` in walk.rs so that these samples can succeed");
 }

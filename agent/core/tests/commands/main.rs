@@ -1,4 +1,4 @@
-//! Compares the log commands of this build with commands that earlier releases recorded. During an upgrade, members with different builds
+//! Compares this build's log commands with those recorded by earlier releases. During an upgrade, members with different builds
 //! share one log, so neither the bytes of old commands nor their effects may change.
 //!
 //! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each release must be able to read what earlier
@@ -18,7 +18,7 @@ const RECORD: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/commands/comman
 const RELEASED: (u32, u64) = (6, 0x935d_5e4a_ceb0_461f);
 
 const HOW_TO_ADD: &str = "\
-A new command, a new field of an old command and a new value inside one are unreadable to programs of the last release. So:
+The last release cannot read a new command, a new field of an old command, or a new value of a field. Therefore:
 - Command::kind() must return the newest kind (KINDS_KNOWN) for commands that contain it, and for no others;
 - samples.rs needs a further sample that fills the new field; older samples leave it `None`, so that their bytes do not change.
 Until a release knows the newest kind, its commands are not recorded and may still change.";
@@ -35,7 +35,7 @@ fn shapes() -> Vec<Shape> {
     let shape = |kind, name: &str, bytes: Vec<u8>| Shape { kind, name: name.into(), bytes: hex::encode(&bytes) };
     let mut shapes: Vec<Shape> = samples::proposals().iter().map(|(kind, p)| shape(*kind, "Proposal", codec::encode(p))).collect();
     for (name, commands) in samples::samples() {
-        assert!(commands.iter().all(|c| samples::name(c) == name), "samples.rs: a sample under `{name}` is another command");
+        assert!(commands.iter().all(|c| samples::name(c) == name), "samples.rs: a sample listed under `{name}` is a different command");
         shapes.extend(commands.iter().map(|c| shape(c.kind(), name, codec::encode(c))));
     }
     let values = samples::values();

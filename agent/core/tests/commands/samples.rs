@@ -1,5 +1,5 @@
 //! A sample of every command, with every field filled. No struct literal here ends in `..` and no match has a catch-all. So when a command,
-//! a field or an enum variant is added, this file does not compile until it has a sample with the addition.
+//! a field or an enum variant is added, this file does not compile until a sample covers it.
 
 #[path = "certificates.rs"]
 mod certificates;

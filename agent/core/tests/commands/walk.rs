@@ -63,7 +63,7 @@ pub fn walk(length: usize) -> Walk {
         let entry = match walker.below(20) {
             0 => walker.members(),
             _ => {
-                // Draw four commands, and take the command that was carried out least often so far. So every command is carried out at
+                // Draw four commands, and take the one that has been carried out least often. This way, every command is carried out at
                 // least once, even if it is often refused.
                 let four = [(); 4].map(|()| walker.below(choices.len()));
                 let (name, shapes) = &choices[four.into_iter().min_by_key(|at| walk.carried_out[choices[*at].0]).expect("four")];
@@ -266,7 +266,8 @@ impl Walker {
             Command::TaskStop(task) | Command::TaskForget(task) => *task = self.task(),
             Command::TaskSeen { node, tasks } => {
                 tasks[0].number = self.task();
-                // `TaskForget` succeeds only for a task that is no longer wanted and has ended. So often report the end of such a task.
+                // `TaskForget` succeeds only for a task that is no longer wanted and has ended. To make that common, frequently report an
+                // unwanted task as ended.
                 let stopping: Vec<TaskNumber> = self.state.tasks.values().filter(|t| !t.wanted).map(|t| t.number).collect();
                 if !stopping.is_empty() && one_in(2) {
                     (tasks[0].number, tasks[0].state) = (stopping[number % stopping.len()], TaskState::Exited);

@@ -1,4 +1,4 @@
-//! Tests to which machines the leader may attach the cluster's public address.
+//! Tests which machines the leader may attach the cluster's public address to.
 
 use super::*;
 use disco_core::model::{ingress::INGRESS_LABEL, instance::Attached};
@@ -11,7 +11,7 @@ fn with_address() -> Play {
     play
 }
 
-/// The machines that the plan names to the provider as candidates for the address. Empty if the plan does not call the provider.
+/// The machines that the plan offers to the provider as candidates for the address. Empty if the plan does not call the provider.
 fn offered(play: &Play) -> String {
     let ids = |decision| if let Decision::Call(Call::Attach { ids, .. }) = decision { Some(ids.join(" ")) } else { None };
     play.decide().into_iter().find_map(ids).unwrap_or_default()

@@ -59,9 +59,9 @@ fn an_image_is_removed_a_day_after_the_last_service_needed_it() {
     assert!(!removes_after(&mut play, 10 * IMAGE_UNUSED_MS_MAX));
 
     play.state.services.clear();
-    assert!(!removes_after(&mut play, MINUTE), "the day begins now");
+    assert!(!removes_after(&mut play, MINUTE), "the one-day wait starts only now");
     assert!(!removes_after(&mut play, IMAGE_UNUSED_MS_MAX - 1));
     push(&mut play, NOW.wall + 1);
-    assert!(!removes_after(&mut play, MINUTE), "a newer image of this name has a day of its own");
+    assert!(!removes_after(&mut play, MINUTE), "pushing a newer image with this name restarts the wait");
     assert!(removes_after(&mut play, IMAGE_UNUSED_MS_MAX));
 }

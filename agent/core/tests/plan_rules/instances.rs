@@ -28,7 +28,7 @@ fn a_launch_that_became_too_old_to_be_repeated_makes_room_for_another() {
         play.decide().contains(&end)
     };
     assert!(play.decide().contains(&Decision::Call(Call::Launch(operation))) && !ends(&play));
-    // The clocks jump ahead. According to the time stamps, the launch is now more than half a day old.
+    // Make the clocks jump ahead. According to the time stamps, the launch is now more than half a day old.
     play.clock.catch_up(NOW.wall + 13 * 3_600_000, NOW.mono);
     assert!(!play.decide().contains(&Decision::Call(Call::Launch(operation))) && ends(&play));
     play.instance(2).launched_ms = NOW.wall - 1_000;

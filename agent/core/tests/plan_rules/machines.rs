@@ -111,7 +111,7 @@ fn missing_machines_are_launched_up_to_the_limits() {
 fn machines_that_are_lost_for_long_are_replaced_one_at_a_time() {
     let five = [MACHINE[0], MACHINE[1], MACHINE[2], (4, LOST, Some(4)), (5, LOST, Some(5))];
     let lost = || play(&five, &[1, 2, 3, 4, 5], &[]);
-    assert_eq!(lost().ends(), [("i-4".into(), EndReason::Lost)], "not both");
+    assert_eq!(lost().ends(), [("i-4".into(), EndReason::Lost)], "only one of the two lost machines is replaced");
 
     let ends = |change: &dyn Fn(&mut Play)| {
         let mut play = lost();
@@ -188,7 +188,7 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     assert_eq!(larger(true).decide(), []);
     assert_eq!(larger(false).decide(), std::slice::from_ref(&seat), "the provider confirms the memory size");
 
-    // One voter is lost permanently, and node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no provider
+    // Now lose one voter permanently, so that node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no provider
     // confirms this report.
     let mut play = larger(true);
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };

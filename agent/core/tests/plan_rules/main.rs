@@ -194,7 +194,7 @@ fn a_second_node_gets_a_seat_is_added_and_learns() {
 
     play.state.nodes.get_mut(&NodeId(2)).expect("the node exists").seated = true;
     play.group.learners = vec![MemberId(50)];
-    assert_eq!(play.decide(), vec![], "two nodes are one voter and one learner");
+    assert_eq!(play.decide(), vec![], "a cluster of two nodes has one voter and one learner");
 }
 
 #[test]
@@ -453,7 +453,7 @@ fn a_leader_that_is_removed_makes_the_learner_a_voter_and_transfers_leadership()
     (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(2)], vec![], vec![MemberId(1)]);
     assert_eq!(play.decide(), vec![Decision::Transfer(MemberId(2))]);
 
-    // The client has stopped repeating its request that the leader step down, so the request has expired.
+    // Let the request to step down expire, as it does when the client stops repeating it.
     (play.group.voters, play.group.learners, play.group.outgoing) = (vec![MemberId(1)], vec![MemberId(2)], vec![]);
     play.observed.ask_to_step_down(NOW.mono - 10_000);
     assert_eq!(play.decide(), vec![]);

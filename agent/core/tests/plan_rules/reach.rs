@@ -1,4 +1,4 @@
-//! Tests what the leader's plan does with nodes to which the leader cannot connect.
+//! Tests what the leader's plan does with nodes that the leader cannot connect to.
 
 use crate::*;
 use disco_core::model::{

@@ -12,7 +12,7 @@ use disco_core::{
 
 const HOUR: u64 = 3_600_000;
 
-/// Changes the cluster as if an earlier release had created it. The leader has known for `for_ms` which kinds each node's build supports.
+/// Makes the cluster look as if an earlier release had created it. The leader learned `for_ms` ago which kinds each node's build supports.
 fn upgraded(mut play: Play, for_ms: u64) -> Play {
     play.state.kinds_allowed = None;
     play.state.kinds_in_use = KINDS_BEFORE_CEILING;
@@ -35,7 +35,7 @@ fn new_command_kinds_are_allowed_an_hour_after_the_last_node_was_upgraded() {
     let mut one_is_old = three();
     one_is_old.state.nodes.get_mut(&NodeId(3)).expect("the node exists").commands_known = KINDS_BEFORE_CEILING;
     let one_is_old = upgraded(one_is_old, 10 * HOUR);
-    assert!(!raises(&one_is_old), "node 3 could not read the log");
+    assert!(!raises(&one_is_old), "node 3 would be unable to read the log");
     let why = one_is_old.with_plan_input(kinds_to_allow).expect_err("a person cannot finish the upgrade either");
     assert!(why.contains("n3"), "{why}");
 }

@@ -1,4 +1,4 @@
-//! Tests that the leader's plan never terminates a machine that has volumes. If there are too many machines, it terminates other machines.
+//! Tests that the leader's plan never terminates a machine that has volumes. If there are too many machines, it picks ones without volumes.
 
 use super::*;
 use disco_core::{

@@ -46,7 +46,7 @@ fn the_first_start_waits_with_a_reason_and_restarts_do_not() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (2, &Rollout::Done));
 
-    // The database fails. Then a node is lost, so a copy of `web` must move to the other node.
+    // Let the database fail, and then mark a node as lost. A copy of `web` must still move to the other node.
     cluster.report(db, TaskState::Failed, 0, "exit code 1");
     cluster.mark_lost(2);
     cluster.advance(6_000);

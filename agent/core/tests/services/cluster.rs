@@ -1,5 +1,5 @@
-//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies the commands that the tests
-//! send and the commands that the leader's plan proposes.
+//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies commands from two sources:
+//! the tests and the leader's plan.
 
 use disco_core::logic::{
     clock::ClusterClock,
@@ -121,7 +121,7 @@ impl Cluster {
         let commands: Vec<Command> = decisions.filter(is_tested).collect();
         for command in commands.clone() {
             let outcome = self.apply(command.clone());
-            assert_eq!(outcome, Outcome::Done, "the state refuses a planned command: {command:?}");
+            assert_eq!(outcome, Outcome::Done, "the state refused a planned command: {command:?}");
         }
         commands
     }
@@ -135,7 +135,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Applies a report about the task from its node.
+    /// Simulates a report in which the task's node gives the state of the task.
     pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
         let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
         let exit = (!error.is_empty()).then_some(Exit::Code(1));
@@ -187,7 +187,7 @@ impl Cluster {
         }
     }
 
-    /// Simulates a change of the leader. The new leader's clock is ahead by `ahead_ms`.
+    /// Simulates a change of leader. The new leader's clock is ahead by `ahead_ms`.
     pub fn change_leader(&mut self, ahead_ms: u64) {
         self.now.wall += ahead_ms;
         self.observed = Observed::new(self.now.mono);

@@ -37,7 +37,7 @@ fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
     cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
 }
 
-/// Reports success for all copies that the plan wants to make now. Returns the names of the copied volumes.
+/// Reports success for every copy that the plan currently asks for. Returns the names of the copied volumes.
 pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
@@ -298,7 +298,7 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")), (Some(NodeId(3)), vec!["3:a".into()]));
 
-    // The lost node returns. The old volume's data stays on that node until a user deletes it, without a time limit.
+    // Bring the lost node back. The old volume's data must stay on that node indefinitely, until a user deletes it.
     bring_back(&mut cluster, 1);
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["3:a"]);

@@ -96,7 +96,7 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     };
     cluster.apply(modules(Some(OLD)));
     cluster.apply(modules(Some(NEW)));
-    assert_eq!(kept(&cluster), [OLD, NEW], "the person may return to the earlier modules");
+    assert_eq!(kept(&cluster), [OLD, NEW], "the user may roll back to the earlier modules");
     for _ in 0..MODULE_SETS_KEPT {
         // Alternate between two sets of modules, because a set creates a new version only if it differs from the previous set.
         cluster.apply(modules(None));
@@ -126,7 +126,7 @@ fn a_changed_folder_does_not_change_the_service_whose_volume_it_has_filled() {
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));
-    assert_eq!(keep(&cluster, Some(NEW)), declared(Some(NEW)), "there is no volume yet, so it begins with the newer content");
+    assert_eq!(keep(&cluster, Some(NEW)), declared(Some(NEW)), "the volume does not exist yet, so it will get the new content");
     cluster.settle();
     assert!(cluster.state.volume("data").is_some());
     for content in [Some(NEW), None] {

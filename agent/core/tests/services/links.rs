@@ -22,7 +22,7 @@ fn linked() -> Cluster {
     cluster
 }
 
-/// Reports the state of the task of `db`, and the ports on which the task listens.
+/// Reports the state of `db`'s task and the ports that it listens on.
 fn db_reports(cluster: &mut Cluster, state: TaskState, ports: &[u16]) {
     let number = TaskNumber(1);
     let seen = TaskSeen { state, pid: 1, listening: Some(ports.to_vec()), ..TaskSeen::pending(number) };

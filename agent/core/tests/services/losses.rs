@@ -45,7 +45,7 @@ fn lost(times: [Option<u64>; 2]) -> Cluster {
     cluster
 }
 
-/// Lets `ms` pass. Returns the numbers of the new volumes that are then being filled from copies.
+/// Lets `ms` pass. Returns the numbers of the new volumes that are being filled from copies at that point.
 fn arriving_after(cluster: &mut Cluster, ms: u64) -> Vec<u64> {
     cluster.advance(ms);
     cluster.plan();
@@ -119,7 +119,7 @@ fn options_that_the_lost_node_does_not_know_shorten_no_wait() {
 fn the_status_says_why_a_volume_would_not_be_restored() {
     let mut cluster = lost([Some(AFTER_MS), None]);
     assert_eq!(arriving_after(&mut cluster, 100 * AFTER_MS), []);
-    let way_out = "node n1 is lost: silent; the newest copy of volume data is 1 h old, and `disco volume restore data` goes on with it";
+    let way_out = "node n1 is lost: silent; the newest copy of volume data is 1 h old, and `disco volume restore data` restores it";
     assert_eq!(cluster.problems()[0], way_out);
     bring_back(&mut cluster, 1);
     assert_eq!(cluster.notes(), ["`on_loss` could not restore volume data now: its services also use more, which has no `on_loss`"]);

@@ -1,4 +1,4 @@
-//! Tests on which node a task is placed, and the reason that users see if no node is suitable.
+//! Tests which node a task is placed on, and what reason users see if no node is suitable.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{
@@ -41,7 +41,7 @@ fn copies_are_spread_and_not_moved_without_need() {
     assert_eq!(cluster.tasks("web"), before, "no task moves to a new node");
     cluster.set("web", spec("a", 3));
     cluster.settle();
-    assert_eq!(cluster.spread("web"), [1, 1, 1, 0], "the newest tasks on the fullest nodes ended");
+    assert_eq!(cluster.spread("web"), [1, 1, 1, 0], "scaling down ends the newest tasks on the fullest nodes");
 }
 
 #[test]
@@ -201,7 +201,7 @@ fn a_completed_copy_is_not_run_again_after_a_drain_or_a_lost_node() {
     assert_eq!(cluster.plan(), []);
     cluster.apply(Command::NodeRemove(NodeId(2)));
     assert!(!cluster.state.nodes.contains_key(&NodeId(2)));
-    assert_eq!(cluster.plan(), [], "not even if its node was removed");
+    assert_eq!(cluster.plan(), [], "a completed task does not run again when its node is removed");
     assert_eq!(cluster.problems(), [""; 0]);
     cluster.set("job", spec("b", 3));
     cluster.settle();

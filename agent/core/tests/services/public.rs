@@ -106,7 +106,7 @@ fn during_an_update_visitors_always_have_a_task_and_the_old_one_runs_on_for_a_mo
     assert_eq!(visited(&cluster), [1], "the new task does not listen yet");
     report(&mut cluster, 2, &[8080]);
     assert_eq!(visited(&cluster), [2]);
-    // If no other task takes over the visitors, the last task must stop at once, because a future task may be waiting for its port.
+    // If no other task can take over its visitors, the last task must stop at once, because a new task may be waiting for its port.
     cluster.apply(Command::ServiceScale { name: "web".into(), replicas: 0 });
     cluster.plan();
     assert!(cluster.state.orders_of(NodeId(1)).iter().all(|order| !order.drains));

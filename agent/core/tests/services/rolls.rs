@@ -269,7 +269,7 @@ fn a_failed_update_is_rolled_back_if_its_options_say_so() {
     let why = service.went_back.clone().expect("the reason stays");
     assert!(why.contains("did not stay up: exit code 1"), "{why}");
     cluster.set("web", spec("c", 3));
-    assert_eq!(cluster.service("web").went_back, None, "the reason does not apply to another version");
+    assert_eq!(cluster.service("web").went_back, None, "a new version clears the reason");
 }
 
 #[test]

@@ -1,4 +1,4 @@
-//! Tests when services with a schedule run. The tests include a change of the leader, a wrong clock, and a lost node.
+//! Tests the times at which scheduled services run, including after a change of leader, with a wrong clock, and with a lost node.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::{
@@ -108,7 +108,7 @@ fn a_time_is_skipped_while_the_previous_run_has_not_ended() {
     }
     assert_eq!((plan(&mut alone), plan(&mut beside)), (vec![], vec![2]));
     end(&mut alone, 1, "");
-    assert_eq!(plan(&mut alone), [0; 0], "the skipped run does not follow later");
+    assert_eq!(plan(&mut alone), [0; 0], "the skipped run is not made up later");
     alone.advance(MINUTE);
     assert_eq!(plan(&mut alone), [2]);
 }
@@ -118,7 +118,7 @@ fn a_clock_that_was_ahead_repeats_no_run_and_loses_none() {
     for ahead in [5 * MINUTE, 300 * 24 * 60 * MINUTE] {
         let mut cluster = cluster(1, scheduled("*/10 * * * *", false));
         cluster.advance(8 * MINUTE);
-        // The clock jumps ahead to a wrong time. According to that time, a run is due.
+        // Set the clock ahead to a wrong time, at which a run is due.
         cluster.now.wall += ahead;
         cluster.apply(Command::StateCheck);
         assert_eq!(plan(&mut cluster), [1]);
@@ -130,7 +130,7 @@ fn a_clock_that_was_ahead_repeats_no_run_and_loses_none() {
         cluster.advance(2 * MINUTE);
         assert_eq!(plan(&mut cluster), [0; 0], "it has run for this time already");
         cluster.advance(10 * MINUTE);
-        assert_eq!(plan(&mut cluster), [2], "it does not wait for the time that the clock showed");
+        assert_eq!(plan(&mut cluster), [2], "the next run does not wait for the wrong time to arrive");
     }
 }
 
@@ -183,7 +183,7 @@ fn a_service_can_get_a_schedule_and_lose_it() {
     end(&mut cluster, 3, "");
     cluster.set("backup", scheduled("30 * * * *", false));
     cluster.advance(10 * MINUTE);
-    assert_eq!(plan(&mut cluster), [0; 0], "the new schedule counts");
+    assert_eq!(plan(&mut cluster), [0; 0], "the new schedule applies");
     cluster.set("backup", spec("backup", 2));
     cluster.settle();
     assert_eq!((cluster.tasks("backup").len(), &cluster.service("backup").runs), (2, &None));

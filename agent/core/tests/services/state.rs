@@ -53,7 +53,7 @@ fn manual_changes_last_until_the_next_apply_even_of_the_same_modules() {
 
     let sets = cluster.state.script.sets.len();
     cluster.apply(Command::ModulesPut(modules("one")));
-    assert_eq!(cluster.state.script.sets.len(), sets, "equal modules are no new version");
+    assert_eq!(cluster.state.script.sets.len(), sets, "identical modules create no new version");
     declare(&mut cluster, &[("web", spec("a", 2))]);
     assert_eq!(cluster.state.desired(cluster.service("web")), 2);
     assert_eq!(cluster.service("web").version, 1);
@@ -163,7 +163,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
 /// The number of fields that the state had before there were services.
 const BEFORE_SERVICES: u64 = 22;
 
-/// An old snapshot contains only the first fields of the state, because the last build without services wrote only those.
+/// A snapshot from a build that predates services contains only the first fields of the state.
 #[test]
 fn snapshots_with_and_without_services_are_read_without_loss() {
     let mut cluster = Cluster::new(2);

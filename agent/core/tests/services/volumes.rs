@@ -90,7 +90,7 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     cluster.settle();
     assert_eq!(cluster.tasks("base"), ["1:b"]);
 
-    // Another service takes over the volume.
+    // Let another service take over the volume.
     cluster.set("base", spec("c", 1));
     cluster.set("new", with("d", &["data"]));
     cluster.plan();
@@ -180,7 +180,7 @@ fn a_lost_manager_with_volumes_stays_until_the_data_is_given_up() {
     cluster.set("cache", with("a", &["more"]));
     cluster.settle();
     let number = cluster.state.volume("more").expect("the volume was created").number;
-    assert!(number > 1 << 20, "the lost managers may have given out the numbers after the last one: {number}");
+    assert!(number > 1 << 20, "numbers that the lost managers may have assigned must be skipped: {number}");
 }
 
 #[test]
@@ -220,7 +220,7 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     };
     let waits = "its node does not have the new image yet";
     assert_eq!(report(TaskState::Running, None), (vec![], waits.into()));
-    assert_eq!(report(TaskState::Running, Some(1)), (vec![], waits.into()), "that was the version before");
+    assert_eq!(report(TaskState::Running, Some(1)), (vec![], waits.into()), "the node has only the previous version's image");
     assert_eq!(report(TaskState::Running, Some(2)).0, [Command::TaskStop(TaskNumber(1))]);
     cluster.settle();
     assert_eq!((cluster.tasks("db"), cluster.state.next_images_of(NodeId(1))), (vec!["1:b".into()], vec![]));
@@ -283,11 +283,11 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
 
-    // The service has got a new, empty volume. The user now wants the old volume back.
+    // The service now has a new, empty volume. Ask for the old volume back.
     let why = "there is another volume data, which would be given up".to_owned();
     assert_eq!(change(&mut cluster, restore(1, false)), Outcome::Refused { code: "taken", why });
     assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);
-    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task keeps the other data");
+    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task keeps using the replaced volume");
     cluster.settle();
     let order = cluster.state.orders_of(NodeId(1)).remove(0);
     assert_eq!((cluster.tasks("db"), order.volumes), (vec!["1:a".into()], vec![1]));
@@ -306,7 +306,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data keeps no node");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data does not block a node's removal");
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! A simulated certificate authority. It is slow, refuses some requests, forgets some orders, and limits the number of certificates. In
 //! addition, leaders may crash while an order is in progress.
 //!
-//! Real authorities count each certificate that they issue, even if no client fetches it. If there were too many for one name, they refuse
-//! that name for a week. So the cluster must fetch each issued certificate, and must not order too often.
+//! Real authorities count each certificate that they issue, even if no client fetches it. If they have issued too many for one name, they
+//! refuse that name for a week. So the cluster must fetch each issued certificate, and must not order too often.
 //!
 //! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
 //! changes any more. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
@@ -43,7 +43,7 @@ const RENEWED_SOON_MS: u64 = 45_000;
 pub const ORDER_WAITS_MS: [u64; 5] = [500, 1_000, 2_000, 3_000, 4_000];
 
 pub struct Authority {
-    /// The authority has its own random number generator, so that it does not change the other events that existing seeds produce.
+    /// The authority has its own random number generator, so that existing seeds still produce the same events elsewhere.
     rng: Rng,
     orders: BTreeMap<String, Order>,
     numbers: u64,
@@ -184,7 +184,7 @@ impl World {
             order.is_ready = true;
         }
         let Some(key) = key else { return Certified::Ready };
-        assert!(order.key == key, "violation: the order {url} goes on with another key");
+        assert!(order.key == key, "violation: the order {url} was continued with a different key");
         if order.issued_at.is_none() {
             self.issue(url);
             if is_slow {
@@ -215,7 +215,7 @@ impl World {
         let recently = |order: &Order| order.issued_at.is_some_and(|at| at + LIFE_MS / 10 * 8 > self.now);
         let recent = others().filter(|(_, order)| recently(order)).count();
         let is_exact = self.machines.iter().all(|machine| machine.skews.iter().all(|(_, skew)| *skew == 0) && machine.skew_ms == 0);
-        assert!(!is_exact || recent < CERTIFICATES_PER_NAME_MAX, "violation: the authority must issue certificates for {name} too often");
+        assert!(!is_exact || recent < CERTIFICATES_PER_NAME_MAX, "violation: the cluster orders certificates for {name} too often");
         let now = self.now;
         self.authority.orders.get_mut(url).expect("the caller found it").issued_at = Some(now);
     }

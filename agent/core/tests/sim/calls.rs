@@ -30,7 +30,7 @@ const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 
-/// Returns the token in the form in which the driver passes it to the replica, after checking that the client has the secret.
+/// Returns the token as the replica receives it from the driver, once the driver has verified that the client has the secret.
 pub fn shown(secret: &str) -> ShownToken {
     ShownToken::new(secret, token::key_of(secret))
 }
@@ -48,7 +48,7 @@ pub enum Caller {
     Admin,
     /// A scripted scenario (`plays.rs`), or the simulated user who repairs the cluster at the end of a history.
     Stage,
-    /// A hook of the script, which ran in this term.
+    /// A script hook, with the term in which it ran.
     Script {
         term: u64,
     },
@@ -95,7 +95,7 @@ pub struct Reporting {
     life: u64,
     report: Report,
     left: Vec<ManagerAddress>,
-    /// Nodes that may have become managers. They get the report only if they prove that they are managers.
+    /// Nodes that may have become managers. Each gets the report only if it proves to be a manager.
     others: Vec<ManagerAddress>,
     /// The managers that were asked. The last one has not answered yet.
     asked: Vec<ManagerAddress>,
@@ -126,7 +126,7 @@ impl Caller {
 }
 
 impl World {
-    /// Makes one attempt at a call. The caller gets an answer, or `None` after `timeout` at the latest.
+    /// Makes one attempt at a call. Within `timeout`, the caller gets either an answer or `None`.
     pub fn call(&mut self, caller: Caller, to: Option<usize>, principal: Principal, body: Rc<Body>, timeout: u64) -> u64 {
         let call = self.id();
         let from = caller.endpoint();
@@ -191,7 +191,7 @@ impl World {
             let answer = Answer::Refused { code: "removed", why: "the node was removed".into() };
             return self.send_back(host, &Asked { call, from, principal, body, forwarded }, answer);
         }
-        // Check rights like the API's authorizer: refuse unknown nodes, and let only managers assign seats.
+        // Check permissions as the API's authorizer does: refuse unknown nodes, and let only managers assign seats.
         let admitted = match &*body {
             Body::AddMember { from, .. } | Body::RemoveMember { from, .. } => running.knows_as_manager(*from),
             Body::Ask(Request::Report(report)) => running.knows(report.node),
@@ -407,7 +407,7 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 
-    /// The managers to which the DNS name in each machine's disco.toml resolves.
+    /// Simulates a lookup of the DNS name in each machine's disco.toml, which resolves to the managers.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
         managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()
@@ -417,8 +417,8 @@ impl World {
 
     pub fn try_join(&mut self, host: usize) {
         if self.machines[host].instance.is_none() {
-            // A machine that a user started gets current seeds from DNS. A machine that the cluster launched has only the seeds from its
-            // launch.
+            // A machine started by a user gets the current seeds from DNS. A machine launched by the cluster has only the seeds that it was
+            // launched with.
             let addresses = self.hosts().into_iter().map(|host| self.machines[host].present_address().clone());
             self.machines[host].identity.seeds = addresses.map(ManagerAddress::unknown).collect();
         } else if self.network.has_moved {

@@ -1,9 +1,9 @@
 //! Simulated certificates: which machines trust each other while one CA replaces another.
 //!
-//! This is a simplified version of the daemon's `Trust`. A machine stores the CAs that it trusts, and never returns to an earlier set.
-//! During a CA change, a machine may have certificates from both CAs. As a server, it presents the certificate that the cluster's state
-//! prescribes. As a client, it presents its newest certificate. Machines that do not trust each other exchange no messages. So if a node
-//! misses a CA change, the cluster does not come to rest, and the test fails.
+//! This is a simplified version of the daemon's `Trust`. A machine stores the set of CAs that it trusts, and never reverts to an earlier
+//! set. During a CA change, a machine may have certificates from both CAs. As a server, it presents the certificate that the cluster's
+//! state prescribes. As a client, it presents its newest certificate. Machines that do not trust each other exchange no messages. So if a
+//! node misses a CA change, the cluster does not come to rest, and the test fails.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
@@ -144,20 +144,20 @@ impl World {
         self.machines[host].disk.keyring = keyring;
     }
 
-    /// Checks that a member that has applied a new CA has the keys of this CA on disk.
+    /// Checks that once a member has applied a new CA, it has that CA's keys on disk.
     pub fn check_keys(&self, host: usize) {
         let Some(replica) = self.replica(host) else { return };
         let Some(rotation) = &replica.state().rotation else { return };
         let Some(keyring) = &self.machines[host].disk.keyring else { return };
-        // Check only the new CA's keys. A node that became a member during the change got the keyring of that moment, which may no longer
-        // have the old CA's keys.
+        // Check only the new CA's keys. If a node became a member during the change, the keyring that it received may already lack the old
+        // CA's keys.
         let new = if rotation.stage == Stage::Showing { &replica.state().ca } else { &rotation.ca };
         // A node that starts again replays its log from the last snapshot, so its keyring may be newer than its state.
         let holds = self.workload.can_sign(keyring, new) || self.workload.is_past(keyring, new);
         assert!(holds, "violation: n{host} has applied {} without the keys of the new CA", replica.applied());
     }
 
-    /// Checks that a node that starts has the key of at least one CA that it trusts.
+    /// Checks that a starting node has the key of at least one of its trusted CAs.
     pub fn check_keyring_opens(&self, host: usize) {
         let machine = &self.machines[host];
         let seated = machine.disk.durable.member.is_some();
@@ -166,7 +166,7 @@ impl World {
         assert!(opens, "violation: n{host} does not start: it has no key of a CA that it trusts");
     }
 
-    /// The administrator begins a CA change, or asks for the next stage of the current one.
+    /// Makes the administrator begin a CA change, or ask for the next stage of the current one.
     pub fn rotate_ca(&mut self) {
         let stage = self.leader().and_then(|leader| self.replica(leader)).and_then(|r| r.state().rotation.as_ref()).map(|r| r.stage);
         let op = match stage {
@@ -197,8 +197,8 @@ impl World {
         self.workload.admin.todo.extend(ops);
     }
 
-    /// Returns the reason why the nodes do not yet all use only the current CA, or `None` if they do. If a CA change is in progress and all
-    /// nodes are ready, this function also requests the next stage of the change.
+    /// Returns `None` if every node uses only the current CA, and otherwise describes what is still missing. If a CA change is in progress
+    /// and all nodes are ready, this function also requests the next stage of the change.
     pub fn missing_certificates(&mut self, host: usize) -> Option<String> {
         let replica = self.replica(host)?;
         let state = replica.state();

@@ -19,7 +19,7 @@ pub struct Checkers {
     leaders: BTreeMap<u64, MemberId>,
     /// Encoded states by log index, each with the first member that reached it.
     states: BTreeMap<u64, (Vec<u8>, MemberId)>,
-    /// The voters, and whether the configuration is joint, by the log index from which this membership is valid.
+    /// The voters and whether the configuration is joint, keyed by the log index at which that membership took effect.
     voters: BTreeMap<u64, (Vec<MemberId>, bool)>,
     registers: BTreeMap<String, Register>,
     /// For each joining node's credential: how many keys it may admit, and the time stamp of each admitted key.
@@ -28,7 +28,7 @@ pub struct Checkers {
     pub time_went_back: bool,
     /// The machine on which each task was first started.
     tasks: BTreeMap<u64, usize>,
-    /// The task of each service that `disco run` has made.
+    /// The task of each service created by `disco run`.
     singles: BTreeMap<String, u64>,
     pub logs: Logs,
     pub linear: Linear,
@@ -52,7 +52,7 @@ impl Lost {
 
 #[derive(Default)]
 struct Register {
-    /// The newest version that a finished operation has returned.
+    /// The newest version returned by any finished operation.
     floor: u64,
     /// The value of `floor` just after the last recovery: the newest version that was not lost.
     kept: u64,
@@ -60,7 +60,7 @@ struct Register {
     values: BTreeMap<u64, Vec<u8>>,
     /// All values that clients tried to write.
     tried: BTreeSet<Vec<u8>>,
-    /// A client tried to delete the key, so a read may find no value.
+    /// True if a client has tried to delete the key, in which case a read may find no value.
     deleted: bool,
 }
 
@@ -104,7 +104,7 @@ impl Checkers {
         if self.is_lost(floor) { self.registers.get(key).map_or(0, |register| register.kept) } else { floor }
     }
 
-    /// Records the start of a task of a service that `disco run` has made, and checks that the service never has a second task.
+    /// Records that a task starts for a service created by `disco run`, and checks that the service never has a second task.
     pub fn runs_single(&mut self, service: &str, task: u64) {
         let first = *self.singles.entry(service.to_owned()).or_insert(task);
         assert!(first == task, "violation: tasks {first} and {task} run for {service}, which may have only one");
@@ -137,7 +137,7 @@ impl Checkers {
         assert!(*first == state, "violation: states differ at index {applied}: those of members {} and {}", member.0, who.0);
     }
 
-    /// Records the voters at this log index. True if the voters, or whether the configuration is joint, have changed.
+    /// Records the voters at this log index. Returns true if the voters or the `joint` flag have changed.
     pub fn membership(&mut self, at: u64, voters: &[MemberId], joint: bool, managers_max: u32) -> bool {
         assert!(!voters.is_empty(), "violation: there are no voters");
         assert!(joint || voters.len() % 2 == 1, "violation: an even number of voters without a joint configuration: {voters:?}");
@@ -205,7 +205,7 @@ impl Checkers {
     }
 
     /// Checks a stale read. It may return an old value, but only a value that a client wrote. A manager that has missed a recovery may
-    /// still return versions that the recovery lost. These versions are not compared with other results.
+    /// still return versions that were lost in that recovery. These versions are not compared with other results.
     pub fn stale_read(&mut self, key: &str, value: Option<&[u8]>, version: u64) {
         let lost = self.is_lost(version);
         let register = self.registers.get_mut(key).expect("a read begins before it ends");
@@ -232,7 +232,7 @@ impl Checkers {
 }
 
 impl Register {
-    /// Records a version that a finished operation returned.
+    /// Records a version returned by a finished operation.
     fn record(&mut self, key: &str, version: u64, value: &[u8]) {
         self.check_value(key, version, value);
         self.floor = self.floor.max(version);

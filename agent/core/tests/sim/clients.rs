@@ -21,7 +21,7 @@ use disco_core::model::{
 use std::rc::Rc;
 
 pub const TRIES_MAX: u32 = 12;
-/// A client repeats a write for at most this long, because the cluster is certain to remember its first answer during this time.
+/// A client repeats a write for at most this long, because the cluster is guaranteed to remember its answer to the write for that long.
 const REPEATED_MS_MAX: u64 = ANSWERS_KEPT_MS / 2;
 /// Keys that are written again and again. The last one is sometimes deleted.
 const REGISTERS: [&str; 3] = ["r0", "r1", "r2"];

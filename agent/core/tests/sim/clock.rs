@@ -24,7 +24,7 @@ pub struct Clock {
     /// The value of `mono` when the process started, at world time `started`.
     pub mono_base: u64,
     pub started: u64,
-    /// By how much the clock runs too fast, in parts per million. Negative: too slowly.
+    /// How much too fast the clock runs, in parts per million. Negative if the clock runs slow.
     pub drift_ppm: i64,
     pub skew_ms: i64,
 }
@@ -53,7 +53,7 @@ pub fn wall(world: u64, skew_ms: i64) -> u64 {
 }
 
 impl World {
-    /// How wrong the clock of a new machine is.
+    /// Draws the initial clock skew of a new machine.
     pub fn first_skew(&mut self) -> i64 {
         let skew = self.rng.signed(self.options.skew_ms);
         if self.options.leap > 0 && self.rng.chance(250) { *self.rng.pick(&LEAPS_MS).expect("not empty") } else { skew }

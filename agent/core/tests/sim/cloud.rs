@@ -1,7 +1,7 @@
 //! A simulated provider with the faults of real providers: it is slow, sometimes does not answer, and sometimes returns old data. Launches
 //! are idempotent: a repeated launch with the same operation id creates no second machine.
 //!
-//! This file contains the real state of the instances, which may differ from what the nodes assume. The checkers use the real state.
+//! This module keeps the real state of the instances, which may differ from what the nodes assume. The checkers use the real state.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -36,7 +36,7 @@ pub struct Cloud {
     /// The launch operations that were refused, and for which no later attempt has created a machine.
     pub refused: BTreeSet<OperationId>,
     refuses_until: u64,
-    /// Machines that are missing from the provider's list, and until when.
+    /// Machines that are missing from the provider's list, each with the time at which it reappears.
     unlisted: BTreeMap<String, u64>,
 }
 
@@ -89,7 +89,7 @@ impl Cloud {
         self.unlisted.insert(id, until);
     }
 
-    /// From now on the provider accepts launches and lists all machines.
+    /// Makes the provider accept launches and list all machines again.
     pub fn heal(&mut self) {
         self.refuses_until = 0;
         self.unlisted.clear();
@@ -152,7 +152,7 @@ impl Cloud {
         self.instances.iter().filter(|(_, instance)| !instance.vanished).map(seen).collect()
     }
 
-    /// The number of instances that cost money, which are all instances that are not terminated.
+    /// The number of instances that cost money, which means all except the terminated ones.
     pub fn active(&self) -> usize {
         self.instances.values().filter(|instance| instance.state != InstanceState::Terminated).count()
     }

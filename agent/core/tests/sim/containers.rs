@@ -34,7 +34,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub const VOLUMES: [&str; 3] = ["data", "more", "/mnt"];
 const QUICK_MS: (u64, u64) = (1, 400);
 const SLOW_MS: (u64, u64) = (1_000, 25_000);
-/// The maximum time between the leader's decision for a command and the command's entry in the log.
+/// The maximum time from when the leader decides on a command until the command enters the log.
 const PLANNED_WITHIN_MS: u64 = 200;
 const CUT_OFF_AFTER_MS: u64 = 30_000;
 
@@ -51,7 +51,7 @@ pub struct Stock {
     deleted: BTreeSet<u64>,
 }
 
-/// The volumes according to the committed entries.
+/// What the committed entries say about the volumes.
 #[derive(Default)]
 pub struct Volumes {
     /// The service of each placed task, and the numbers of its volumes.
@@ -66,7 +66,7 @@ pub struct Volumes {
     arrived: BTreeMap<u64, String>,
     /// The time stamp of the newest declaration.
     declared_ms: u64,
-    /// The running tasks with volumes that the plan has stopped for an update, each with the new image.
+    /// Tasks with volumes that were running when the plan stopped them for an update, each with the new image.
     replaced: BTreeMap<TaskNumber, String>,
     /// The checks start afresh after they have missed log entries, for example because the entries were lost with a majority. `begin` is
     /// the highest volume number at that moment. Of the volumes up to this number, only those in `kept` still exist.
@@ -121,7 +121,7 @@ impl Volumes {
             let is_wanted = |number: &TaskNumber| after.tasks.get(number).is_some_and(|task| task.wanted);
             let writer =
                 self.users.iter().find(|(number, (_, volumes))| is_wanted(number) && volumes.iter().any(|used| !left.contains(used)));
-            assert!(writer.is_none(), "violation: task {writer:?} continues with a volume whose place another one has taken");
+            assert!(writer.is_none(), "violation: task {writer:?} still uses a volume that has been replaced");
         }
         if let (true, Command::Volume(VolumeChange::FromCopy { name, .. })) = (asked, command) {
             self.replaced_by_copies.extend(after.volume(name).map(|volume| volume.number));
@@ -152,7 +152,7 @@ impl Volumes {
         }
     }
 
-    /// Checks that a new task shares its volumes only with tasks of other services that still declare them.
+    /// Checks that a new task shares a volume only with tasks of other services, and only if those services still declare the volume.
     fn check_others(&self, state: &State, service: &str, volumes: &[u64]) {
         for (number, (user, used)) in self.users.iter().filter(|(number, _)| state.tasks.get(number).is_some_and(|t| !t.seen.state.ended()))
         {
@@ -218,7 +218,7 @@ fn event(version: Option<u64>, news: ImageNews) -> TaskEvent {
 impl World {
     // ---- images
 
-    /// Fetches a task's local files, which come from the folder of cluster.js. They are small, so they arrive at once.
+    /// Fetches a task's local files, which come from the folder that contains cluster.js. They are small, so they arrive at once.
     pub fn fetch_files(&mut self, host: usize, number: TaskNumber, files: Vec<Image>) {
         if self.mutant != Some(Mutant::FilesForgotten) {
             let stock = &mut self.machines[host].runtime.stock;
@@ -247,7 +247,7 @@ impl World {
         self.at(self.now + takes, Event::Task { host, step: TaskStep::Fetched(life, number, image.name, version) });
     }
 
-    /// Ends the download of an image, with success or with an error of the registry. Returns the event for the daemon.
+    /// Ends the download of an image, either successfully or with a registry error. Returns the event for the daemon.
     pub fn fetched(&mut self, host: usize, life: u64, number: TaskNumber, image: String, version: Option<u64>) -> Option<TaskEvent> {
         // The daemon has ended meanwhile, so its download has ended, too.
         if life != self.machines[host].life || !self.is_up(host) {
@@ -310,7 +310,8 @@ impl World {
             assert!(places.len() == 1, "violation: volume {number} is on several machines: {places:?}");
         }
         self.counts.add_many(Count::VolumesUsed, order.volumes.len() as u64);
-        // Sometimes request a move right now. The other random changes rarely happen while a volume is in use, so they would not test this.
+        // Sometimes request a move right now. The other random changes rarely happen while a volume is in use, so they would not cover this
+        // case.
         let name = order.spec.data().next().filter(|_| !self.workload.patient && self.options.whim_every_ms > 0 && self.rng.chance(400));
         if let Some(name) = name {
             let node = self.machines[self.rng.below(self.machines.len() as u64) as usize].identity.node;
@@ -440,8 +441,8 @@ impl World {
         assert!(kept.is_empty(), "violation: n{host} {what}, although no person gave up its volumes {kept:?}");
     }
 
-    /// Simulates a user who gives up the volumes of machines that are lost permanently. The leader then replaces these machines, if a
-    /// provider made them.
+    /// Simulates a user who gives up the volumes of permanently lost machines. The leader then replaces these machines, if a provider made
+    /// them.
     ///
     /// A running machine may count as permanently lost too. After the loss of a majority, its node may know none of the remaining managers,
     /// so the node can never reach the cluster again.
@@ -471,7 +472,8 @@ impl World {
         self.workload.admin.todo.extend(todo);
     }
 
-    /// Called when the cluster has refused to shrink because its machines have volumes. The user then accepts the cluster's current size.
+    /// Called when the cluster has refused to shrink because its machines have volumes. The simulated user then settles for the cluster's
+    /// current size.
     pub fn keep_machines(&mut self) {
         // If another request to scale is queued, that request determines the size.
         if self.workload.admin.todo.iter().any(|op| matches!(op, Op::Command(Command::Scale(_)))) {

@@ -18,9 +18,10 @@ use disco_core::model::{
 };
 use std::rc::Rc;
 
-/// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before kind 6.
+/// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before commands of
+/// kind 6 were allowed.
 const CROWD: u64 = 300;
-/// The time that the crowd gets. It is long enough for all answers, but ends before the waiting client stops retrying.
+/// How long the crowd has for its writes. It is long enough for all answers, but ends before the waiting client stops retrying.
 const TAKES_MS: u64 = 1_500;
 const FIRST_OF_CROWD: u64 = 1 << 32;
 const KEY: &str = "crowd";

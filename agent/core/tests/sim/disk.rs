@@ -1,8 +1,8 @@
 //! A simulated disk: the data that a machine keeps when its process dies. The disk contains the keyring file and the store. The store
 //! applies each `Batch` as `model/io.rs` describes.
 //!
-//! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may be durable
-//! although this was not reported to the process yet.
+//! Batches are written one at a time. A crash loses all batches that are not durable. The batch that is being written may already be
+//! durable before the process is told so.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -14,7 +14,7 @@ use std::collections::VecDeque;
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub enum Tail {
     Lost,
-    /// The batch is durable, but this was not reported to the process.
+    /// The batch is durable, but the process was not told so.
     Synced,
     /// Only a part of the batch was written.
     Torn,
@@ -36,7 +36,7 @@ impl Disk {
         Disk { mutant, ..Disk::default() }
     }
 
-    /// Queues a batch. Returns true if no other batch is queued, which means that writing this batch begins now.
+    /// Queues a batch. Returns true if no other batch is queued, in which case the write begins now.
     pub fn push(&mut self, number: u64, batch: Batch) -> bool {
         self.queue.push_back((number, batch));
         self.queue.len() == 1

@@ -23,7 +23,7 @@ use disco_core::{
 };
 use std::rc::Rc;
 
-/// States are compared at multiples of this log index, because encoding a whole state is slow.
+/// States are compared only at log indexes that are multiples of this number, because encoding a whole state is slow.
 const STATE_EVERY: u64 = 16;
 
 impl World {
@@ -232,7 +232,7 @@ impl World {
         }
         self.note(12, id, || format!("cloud carries out {call:?}"));
         if self.rng.chance(self.options.cloud_twice) {
-            // The request arrives twice, as if a proxy had repeated it.
+            // Deliver the request twice, as if a proxy had repeated it.
             self.counts.add(Count::CloudCallsTwice);
             self.cloud_does(call.clone());
         }
@@ -440,8 +440,8 @@ impl World {
         }
     }
 
-    /// Reads the entries that were applied since the last call from the disk, and passes them to the checkers. Entries that the node got
-    /// only as part of a snapshot are not on its disk and are skipped.
+    /// Passes the entries applied since the last call to the checkers, reading them from the node's disk. Entries that the node got only as
+    /// part of a snapshot are not on its disk and are skipped.
     fn see_entries(&mut self, host: usize) {
         let mut new = Vec::new();
         let machine = &self.machines[host];

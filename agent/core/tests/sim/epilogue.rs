@@ -23,7 +23,7 @@ use disco_core::model::{
 
 /// If the cluster has fewer than `min_nodes` nodes, all tasks must stop or pause within this time.
 const HELD_WITHIN_MS: u64 = 20_000;
-/// How long a daemon is stopped. The time is too short for its node to count as lost.
+/// How long a daemon stays stopped: too briefly for its node to count as lost.
 const AWAY_MS: u64 = 1_000;
 
 /// The running tasks of each machine, with their process ids.
@@ -102,8 +102,8 @@ pub fn play_in(world: &mut World) {
 
 /// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and no task may move to another node.
 fn an_agent_is_away(world: &mut World) {
-    // Skip this ending if there is a surplus machine. A surplus machine that still exists at this point is the leader's machine, and the
-    // cluster would terminate it after a change of the leader.
+    // Skip this ending if there is a surplus machine. At this point, a surplus machine can only be the leader's own, and the cluster would
+    // terminate it after a change of leader.
     if world.leader().and_then(|leader| world.replica(leader)).is_none_or(|r| r.state().nodes.len() != world.workload.target as usize) {
         return;
     }
@@ -119,8 +119,8 @@ fn an_agent_is_away(world: &mut World) {
     world.counts.add(Count::AgentsAway);
 }
 
-/// Lets a new node join. The new node gets the copies that had no room before, and the services that run on every node. No existing task
-/// may move to the new node.
+/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. No
+/// existing task may move to the new node.
 fn a_node_comes(world: &mut World) {
     let (before, count) = (placement(world), world.workload.target + 1);
     world.note(51, count.into(), || "a person asks for one more node".into());
@@ -146,7 +146,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
         world.run_until(world.now + LOOK_EVERY_MS);
         let running = running(world);
         held = if running.is_empty() && world.workload.admin_is_idle() { held + 1 } else { 0 };
-        assert!(world.now < end, "violation: below min_nodes ({below:?}) and yet {running:?} run");
+        assert!(world.now < end, "violation: tasks {running:?} still run below min_nodes ({below:?})");
     }
     world.workload.admin.todo.push_back(Op::Command(Command::Configure(change(1, BelowMin::Keep))));
     settle(world);

@@ -36,7 +36,7 @@ pub enum Fault {
     Refuse,
     /// The provider does not list a machine for a while.
     Forget,
-    /// The registry sends no images for a while.
+    /// The image registry is unavailable for a while.
     Registry,
     /// A machine gets a newer program, and starts it.
     Upgrade,
@@ -53,7 +53,7 @@ impl World {
         self.is_up(host) && self.machines[host].paused_until == FOR_EVER
     }
 
-    /// Checks that the leader restarts a process that hangs. This must happen long before the leader would replace the machine.
+    /// Checks that the leader restarts a hung process. This must happen long before the leader would replace the machine.
     pub fn watch_hanging(&mut self) {
         if self.leader().is_none() {
             return;
@@ -61,7 +61,7 @@ impl World {
         for host in self.hosts().into_iter().filter(|host| self.hangs(*host)).collect::<Vec<_>>() {
             let hung_ms = self.machines[host].hung_ms + LOOK_EVERY_MS;
             self.machines[host].hung_ms = hung_ms;
-            assert!(hung_ms < STARTED_AGAIN_WITHIN_MS, "violation: the process on n{host} hangs for {hung_ms} ms, and was not restarted");
+            assert!(hung_ms < STARTED_AGAIN_WITHIN_MS, "violation: the process on n{host} has hung for {hung_ms} ms without a restart");
         }
     }
 
@@ -242,8 +242,8 @@ impl World {
             let host = (0..self.machines.len()).find(seats);
             host.and_then(|host| self.replica(host)).is_some_and(|replica| replica.applied() >= since)
         };
-        // While no node leads, assume that a membership change is in progress. The logs may contain a change that is not applied yet and
-        // that makes one of these members the only voter.
+        // While no node leads, assume that a membership change is in progress. The logs may contain a change, not yet applied, that makes
+        // one of these members the only voter.
         let changing = self.leader().and_then(|leader| self.consensus(leader)).is_none_or(|group| group.membership().pending);
         voters.len() >= 3 && !joint && !changing && voters.iter().all(|member| seated(member) && settled(member))
     }
@@ -290,7 +290,7 @@ impl World {
         let idle: Vec<usize> =
             self.hosts().into_iter().filter(|host| !self.is_up(*host) && self.machines[*host].instance.is_none()).collect();
         idle.into_iter().for_each(|host| self.boot_later(host));
-        // Do not always upgrade the remaining machines, because a cluster with two different builds must also come to rest.
+        // Sometimes leave the remaining machines on the older build, because a cluster with two different builds must also come to rest.
         if self.options.older_build && self.rng.chance(700) {
             self.hosts().into_iter().for_each(|host| self.upgrade(host));
         }

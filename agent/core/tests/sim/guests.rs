@@ -19,7 +19,7 @@ use disco_core::model::{
 };
 use std::{collections::VecDeque, rc::Rc};
 
-/// The only label that these tokens let a node choose.
+/// The only label that a guest's token lets the node choose for itself.
 pub const OPEN_LABEL: &str = "zone";
 /// The memory in false reports: more than any machine has.
 pub const CLAIMED_MEMORY: u64 = 1 << 46;
@@ -84,7 +84,7 @@ impl World {
         true
     }
 
-    /// Lets the guests join for whom this token was requested.
+    /// Starts the joins of the guests that were waiting for this token.
     pub fn guest_arrives(&mut self, token: &str) {
         let Some(guest) = self.workload.guests.awaited.pop_front() else { return };
         let secret = token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();

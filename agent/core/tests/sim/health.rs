@@ -1,8 +1,8 @@
 //! Simulates health checks. Programs need some time after their start before they work, and some programs stop working while they run.
 //!
 //! The cluster knows only the results of the health checks, but the simulation knows when a program really worked. So the simulation can
-//! verify two rules. A service must not start before the service that it waits for has worked. An update must not stop a copy before the
-//! copy's replacement works.
+//! verify two rules. If a service waits for another, it must not start until the other one has worked. An update must not stop a copy
+//! before the copy's replacement works.
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -42,7 +42,7 @@ pub struct Patient {
     works_from: u64,
     /// True if the program has stopped working. Only a restart repairs it.
     is_stuck: bool,
-    /// Whether a check has passed, and whether the last one has failed.
+    /// `passed`: whether any check has passed. `fails`: whether the latest check failed.
     passed: bool,
     fails: bool,
 }
@@ -53,7 +53,7 @@ pub struct Truth {
     /// All tasks that have ever worked, and their services.
     tasks: BTreeSet<TaskNumber>,
     services: BTreeSet<String>,
-    /// For each running task: the time stamp at which the state recorded that the task runs.
+    /// For each running task: the time stamp at which the state recorded it as running.
     runs_since: BTreeMap<TaskNumber, u64>,
     /// For each service: the desired number of copies over time. The key is the time stamp of each change.
     desired: BTreeMap<String, BTreeMap<u64, usize>>,
@@ -151,8 +151,8 @@ impl Truth {
 }
 
 impl World {
-    /// Starts the health checks of a task whose process has just started. Returns the limits that the runtime reports, or `None` if it does
-    /// not check the task.
+    /// Starts the health checks of a task whose process has just started. Returns the limits that the runtime reports, or `None` if the
+    /// runtime does not check the task.
     pub fn begins_to_check(&mut self, host: usize, number: TaskNumber, pid: u32, spec: &ServiceSpec) -> Option<HealthLimits> {
         let plan = HealthPlan::of(spec.health.as_ref(), None)?;
         let (low, high) = if self.rng.chance(200) { SLOW_MS } else { QUICK_MS };

@@ -68,7 +68,7 @@ pub fn close(world: &mut World) {
 }
 
 /// Checks that a cluster without requests changes nothing: no task moves, no election happens, and no log entry is written. Earlier events
-/// may still have delayed effects, for example that a better node replaces a voter. These effects must end within `REST_WITHIN_MS`.
+/// may still have delayed effects, such as a better node replacing a voter. These effects must end within `REST_WITHIN_MS`.
 fn rest(world: &mut World) {
     world.workload.quiet = true;
     let look = |world: &mut World| {
@@ -137,7 +137,7 @@ fn finish_clients(world: &mut World) {
     while !world.workload.clients_are_idle() {
         world.run_until(world.now + LOOK_EVERY_MS);
         // Clients ask any node; nodes that do not lead send them to the leader.
-        assert!(world.now < began + 60_000, "violation: a client is not answered in a healthy cluster");
+        assert!(world.now < began + 60_000, "violation: a client got no answer from a healthy cluster");
     }
 }
 
@@ -174,8 +174,8 @@ impl World {
         if let Some(node) = state.nodes.values().find(|node| node.state != NodeState::Ready) {
             return Some(format!("node {} is {}: {}", node.id, node.state.as_str(), node.reason));
         }
-        // Nodes that a user started by hand count towards the wanted number, so the cluster launches fewer machines. But the cluster never
-        // terminates a launched machine because such a node has joined.
+        // Nodes that a user started by hand count towards the wanted number, so the cluster launches fewer machines. But the arrival of
+        // such a node never makes the cluster terminate a launched machine.
         let launched = state.nodes.values().filter(|node| state.instance_of(node.id).is_some()).count();
         let by_hand = state.nodes.len() - launched;
         // Machines with volumes stay, even if there are more of them than wanted.

@@ -1,5 +1,5 @@
-//! Simulates volumes with the option `on_loss`, whose tasks may run only while their node has a lease from the leader. Also has a final
-//! test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
+//! Simulates volumes with the option `on_loss`, whose tasks may run only while their node has a lease from the leader. This module also
+//! provides a final test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
 //!
 //! If the cluster automatically restores a volume on another node, the old volume and the new volume must never be in use at the same time.
 
@@ -42,7 +42,7 @@ pub struct RunnersLease {
     drift_ppm: i64,
 }
 
-/// The restores of `on_loss`, according to the committed entries.
+/// The restores that `on_loss` has triggered, according to the committed entries.
 #[derive(Default)]
 pub struct Restores {
     /// Maps each new volume to the old volume that it replaces.
@@ -71,7 +71,7 @@ impl Restores {
     }
 }
 
-/// Gives all volumes `on_loss`.
+/// Sets the option `on_loss` on all volumes.
 pub fn declare(declaration: &mut Declaration) {
     let backup = Backup { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
     let volumes = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), backup.clone())).collect();
@@ -108,8 +108,8 @@ impl World {
         }
     }
 
-    /// Called when a process begins to use its volumes. Checks that none of them was replaced, and that no process still uses a volume that
-    /// one of them has replaced.
+    /// Called when a process begins to use its volumes. Checks that none of these volumes has been replaced by a restored copy. If a volume
+    /// is itself a restored copy, also checks that no process still uses the original.
     pub fn check_one_writer(&self, order: &TaskOrder) {
         let restores = &self.checkers.machines.volumes.restores;
         let old = order.volumes.iter().find(|volume| restores.has_replaced(**volume));
@@ -175,7 +175,7 @@ pub fn play_in(world: &mut World) {
     while world.now < end && !has_gone_on(world) {
         world.run_until(world.now + LOOK_EVERY_MS);
     }
-    assert!(!lasts || has_gone_on(world), "violation: the service does not go on with the copy of volume {old}");
+    assert!(!lasts || has_gone_on(world), "violation: the service did not resume with the copy of volume {old}");
     world.counts.add_many(Count::RestoredByItself, has_gone_on(world).into());
     world.network.heal();
     world.set_clock(holder, 0);

@@ -1,9 +1,9 @@
 //! Checks that the history of one key is linearizable (Herlihy, Wing 1990): some order of its operations must explain all answers.
 //!
 //! The search algorithm is that of Wing and Gong, with Lowe's cache ("Testing for linearizability", 2017). In each step, the search takes
-//! an operation that may come next, and compares the operation's answer with the key's value. It never visits the same combination of
-//! finished operations and value twice. An operation without an answer may take effect at any time after it began, or never. The search
-//! first tries the order of the log indexes, so that a correct history needs no long search.
+//! an operation that may come next, and compares the operation's answer with the key's value. It never visits the same state (the set of
+//! finished operations, plus the value) twice. An operation without an answer may take effect at any time after it began, or never. The
+//! search first tries the order of the log indexes, so that a correct history needs no long search.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
@@ -33,7 +33,7 @@ const STATES_MAX: usize = 2_000_000;
 #[derive(Default)]
 pub struct Linear {
     keys: BTreeMap<String, BTreeMap<u64, Operation>>,
-    /// Operations that had no answer yet when a survivor of a lost majority continued alone.
+    /// Operations that were still unanswered when a surviving manager continued alone after the loss of a majority.
     carried: BTreeSet<u64>,
 }
 
@@ -70,8 +70,8 @@ impl Linear {
     pub fn check(&self) -> u64 {
         let mut checked = 0;
         for (key, operations) in &self.keys {
-            // Leave out operations that prove nothing: reads without an answer, and writes without an answer whose value no client read.
-            // Keep such writes if a client has deleted the key, because the answer to a deletion shows whether the key existed.
+            // Leave out operations that prove nothing: reads without an answer, and unanswered writes whose value was never read. Keep such
+            // writes if a client has deleted the key, because the answer to a deletion shows whether the key existed.
             let deleted = operations.values().any(|o| matches!(o.act, Act::Delete(_)));
             let was_read =
                 |o: &Operation| operations.values().any(|read| matches!((read.act, o.act), (Act::Read(Some(a)), Act::Write(b)) if a == b));
@@ -90,7 +90,7 @@ impl Linear {
 pub fn explain(history: &[Operation]) -> Option<Operation> {
     let mut order: Vec<Operation> = history.to_vec();
     for operation in &mut order {
-        // If the client of a write got no answer, the place of the write in the log is known from a read that returned its value.
+        // If a write got no answer, take its position in the log from a read that returned its value.
         if let Act::Write(value) = operation.act {
             let shown = history.iter().filter(|o| o.act == Act::Read(Some(value))).map(|o| o.hint).min();
             operation.hint = operation.hint.min(shown.unwrap_or(u64::MAX));
@@ -194,6 +194,6 @@ pub fn check_the_checker() {
         &[op(w(1), 1, Some(9)), op(r(1), 2, Some(3)), op(w(2), 4, Some(5)), op(r(1), 6, Some(7))],
         &[op(w(1), 1, Some(2)), op(Act::Delete(Some(false)), 3, Some(4))],
     ];
-    assert!(good.iter().all(|history| explain(history).is_none()), "the linearizability checker refuses a good history");
-    assert!(bad.iter().all(|history| explain(history).is_some()), "the linearizability checker passes a bad history");
+    assert!(good.iter().all(|history| explain(history).is_none()), "the linearizability checker rejected a good history");
+    assert!(bad.iter().all(|history| explain(history).is_some()), "the linearizability checker accepted a bad history");
 }

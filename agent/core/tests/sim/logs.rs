@@ -24,7 +24,7 @@ const ENTRIES_KEPT: usize = 16_384;
 #[derive(Default)]
 pub struct Logs {
     committed: BTreeMap<u64, Committed>,
-    /// The ceiling (the newest kind of command that may follow), by the log index at which it changed.
+    /// The ceiling (the newest kind of command that may follow), keyed by the log index at which it changed.
     ceilings: BTreeMap<u64, u32>,
     lost: BTreeSet<NodeId>,
 }
@@ -74,7 +74,7 @@ impl Logs {
         counts.add(Count::EntriesCompared);
         if let Some(known) = self.committed.get(&index) {
             let (first, same) = (known.first, *known.bytes == *bytes);
-            assert!(same, "violation: logs differ at index {index}: member {} has another entry than member {}", member.0, first.0);
+            assert!(same, "violation: logs differ at index {index}: members {} and {} have different entries", member.0, first.0);
             return None;
         }
         let entry = Entry::read(bytes).expect("the replica wrote it");

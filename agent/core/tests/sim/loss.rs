@@ -3,7 +3,7 @@
 //! removed.
 //!
 //! Before the loss, clients write while some of the future survivors are cut off from the network. So some entries exist only on the
-//! managers that will be lost. The recovery may lose only these entries (`operator.rs` checks this).
+//! managers that will be lost. These are the only entries that the recovery is allowed to lose (`operator.rs` checks this).
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -34,12 +34,12 @@ const WORKERS_MAX: u64 = 3;
 const BACK_WITHIN_MS: u64 = 2_000;
 /// A membership change that is in progress is completed within this time.
 const CARRIED_OUT_MS: u64 = 20_000;
-/// Within this time, it must become safe to start a lost node again: see `is_harmless`.
+/// It must become safe to restart a lost node within this time: see `is_harmless`.
 const HARMLESS_WITHIN_MS: u64 = 60_000;
-/// Within this time a node that returned must learn that it was removed.
+/// A returning node must learn within this time that it was removed.
 const TOLD_WITHIN_MS: u64 = 20_000;
 const ANSWER_MS: u64 = 4_000;
-/// The client id for writes that must be refused is this value plus the number of the machine.
+/// The base of the client ids for the writes that must be refused. The number of the machine is added to it.
 const ASKER: u64 = 2_000;
 
 /// The lost machines, and the membership as each running member knew it before the loss.
@@ -101,8 +101,9 @@ fn give_seeds_if_needed(world: &mut World) {
     world.network.has_moved |= up(world).into_iter().any(is_stranger);
 }
 
-/// Runs a recovery if the managers that have returned lose their majority again. This can happen if a membership change was in progress at
-/// the loss. The returned managers complete that change, and the new voters may be among the machines that are still lost.
+/// Runs a recovery if the managers that have returned lose their majority again. This can happen if a membership change was in progress
+/// when the majority was lost. The returned managers complete that change, and the new voters may be among the machines that are still
+/// lost.
 fn recover_again_if_needed(world: &mut World) {
     world.run_until(world.now + CARRIED_OUT_MS);
     let group = newest_group(world);
@@ -127,7 +128,7 @@ fn draw_victims(world: &mut World) -> Vec<usize> {
     victims
 }
 
-/// Clients write, and sometimes the number of nodes or managers changes. Meanwhile some of the future survivors are cut off from the
+/// Lets clients write, and sometimes changes the number of nodes or managers. Meanwhile, cuts some of the future survivors off from the
 /// victims, one after the other.
 fn storm(world: &mut World, victims: &[usize], nodes: u32) {
     world.workload.closing = false;
@@ -240,7 +241,7 @@ fn refuses(world: &mut World, host: usize, loss: &Loss) {
     match world.ask(Some(host), Request::Write { id, op }, ANSWER_MS) {
         Some(Answer::Unavailable { why }) => {
             let unnamed = missing.iter().find(|name| !why.contains(name.as_str()));
-            assert!(unnamed.is_none(), "violation: n{host} misses {missing:?} and says: {why}");
+            assert!(unnamed.is_none(), "violation: the refusal by n{host} does not name all of {missing:?}: {why}");
         }
         Some(Answer::Busy) => {}
         other => panic!("violation: without a majority n{host} answers a write with {other:?}"),
@@ -259,8 +260,8 @@ fn goes_on_by_itself(world: &mut World) {
 }
 
 /// Starts the machines that were not lost permanently, one after the other, with their old disks. Some survivors may not know about the
-/// recovery yet. Together with the returning machines, they must never form a majority, so each start waits until it is safe. A real
-/// cluster has no such protection. It relies on the user's confirmation that the lost machines are gone.
+/// recovery yet. These survivors and the returning machines must never form a majority together, so each start waits until it is safe. A
+/// real cluster has no such protection. It relies on the user's confirmation that the lost machines are gone.
 fn come_back(world: &mut World, loss: &Loss, back: Vec<usize>) {
     for host in back {
         let wait = world.rng.below(BACK_WITHIN_MS);

@@ -18,7 +18,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A measured time may be wrong by `1 / DRIFT` of its length, because monotonic clocks drift by up to 5 %.
+/// A measured duration may be off by the fraction `1 / DRIFT`, because monotonic clocks drift by up to 5 %.
 const DRIFT: u64 = 10;
 /// Memory above this size does not make a node a better manager.
 const MEMORY_COUNTS_MAX: u64 = 4 << 30;
@@ -174,7 +174,7 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
         return;
     }
     // The node may join after the leader has decided to terminate its machine, but before that command is applied. `InstanceEnd` is then
-    // refused. The command of earlier releases has no such condition, so measure its wait from the launch.
+    // refused. The command that earlier releases use has no such condition, so in that case measure the wait from the launch.
     let has_condition = matches!(entry.command, Command::InstanceEnd { .. });
     let (how, since_ms) = match node {
         Some(node) if node.state == NodeState::Joining && !has_condition => (node.state.as_str(), instance.launched_ms),
@@ -190,14 +190,14 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     assert!(long, "violation: {name} must end: its node is {how} for {lost_ms} ms, replace_after is {after_ms} ms");
 }
 
-/// Checks that a machine has really ended if its record says so.
+/// Checks that a machine recorded as ended has really ended.
 fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
     let lives = |id: &String| cloud.instances[id].state != InstanceState::Terminated;
     let id = cloud.by_operation.get(&operation).map(|(id, _)| id).filter(|id| lives(id));
     assert!(id.is_none(), "violation: {id:?} is recorded as {}, but still runs", state.as_str());
 }
 
-/// A refused launch must not count for the hourly limit.
+/// A refused launch must not count towards the hourly limit.
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
     let Some((instance, ..)) = before.about.as_ref().filter(|_| after.allows(KIND_OF_REFUSALS)) else { return };
@@ -214,8 +214,8 @@ fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: 
 fn check_claims(node: Option<&NodeRecord>) {
     let Some(node) = node else { return };
     let chosen: Vec<&String> = node.labels.keys().filter(|key| *key != guests::OPEN_LABEL).collect();
-    assert!(chosen.is_empty(), "violation: {} has labels that its token does not give: {chosen:?}", node.name);
-    assert!(node.instance.is_none(), "violation: {} calls instance {:?} its own", node.name, node.instance);
+    assert!(chosen.is_empty(), "violation: {} has labels that its token does not allow: {chosen:?}", node.name);
+    assert!(node.instance.is_none(), "violation: {} claims to run on instance {:?}", node.name, node.instance);
 }
 
 impl World {
@@ -231,7 +231,7 @@ impl World {
         let (Some(worse), Some(better)) = (self.host_of(goes.id), self.host_of(comes.id)) else { return };
         let calm = |node: &NodeRecord| node.state == NodeState::Ready && node.preference.is_none() && !state.is_leaving(node);
         let memory = |host: usize| self.machines[host].memory().min(MEMORY_COUNTS_MAX);
-        // There are two other valid reasons to replace the voter: its zone, and that it accepts no connections.
+        // There are two other valid reasons to replace the voter: its zone, or its failure to accept connections.
         let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id) || self.was_not_reached(goes.id);
         // The voter may also have been replaced because it was lost. The state may no longer show that, because an entry that was committed
         // together with the change may have marked the voter as ready again.

@@ -187,7 +187,7 @@ fn mutant(name: Option<String>) -> Result<Mutant, String> {
     Mutant::named(&name).ok_or(format!("no mutant `{name}`: there are {}", names.join(", ")))
 }
 
-/// The seeds in `seeds.txt`. Each line begins with a seed; the reason of its failure follows.
+/// The seeds in `seeds.txt`. Each line begins with a seed; the reason for its failure follows.
 fn seeds_txt() -> impl Iterator<Item = u64> {
     SEEDS_TXT.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok())
 }
@@ -217,7 +217,7 @@ fn missing(results: &Results) -> Vec<String> {
     let mut missing: Vec<String> = results.counts.zeroes().into_iter().map(|zero| format!("never happened: {zero}")).collect();
     let events = results.counts.of(Count::Events) / results.histories().max(1) as u64;
     if events < EVENTS_A_HISTORY_MIN {
-        missing.push(format!("{events} events a history on average, but at least {EVENTS_A_HISTORY_MIN} are needed"));
+        missing.push(format!("{events} events per history on average, but at least {EVENTS_A_HISTORY_MIN} are needed"));
     }
     if results.failures.is_empty() { missing } else { Vec::new() }
 }
@@ -244,7 +244,7 @@ fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
 fn report(results: &Results, began: Instant) {
     let (seconds, histories) = (began.elapsed().as_secs_f64(), results.histories());
     println!("{histories} histories in {seconds:.1} s ({:.0} a second)", histories as f64 / seconds);
-    println!("{:.0} events a history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
+    println!("{:.0} events per history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
     for (count, text) in Count::ALL {
         println!("{:>12} {text}", results.counts.of(*count));
     }

@@ -4,7 +4,7 @@
 //! simulated world (disk, cloud, runtime, network) or of the simulated daemon behave wrongly. Mutants exist only in the simulator, not in
 //! the production code. Each mutant also defines a mix of faults under which the checkers should find it.
 //!
-//! A *history* is one run of the simulator with one seed. A *history* is one run of the simulator with one seed.
+//! A *history* is one run of the simulator with one seed.
 
 use crate::options::Options;
 
@@ -53,7 +53,7 @@ mutants! {
     ForgottenRequestId "forgotten-request-id" |o| { o.call_loss = 200; o.think_ms = 20 },
     // A daemon that starts again does not find the tasks that still run.
     TasksNotFound "tasks-not-found" |o| { script(o); crashes(o) },
-    // A write that a crash interrupts also destroys the entry before it, which was durable.
+    // A crash during a write also destroys the preceding entry, which was already durable.
     TornWriteSpoilsMore "torn-write-spoils-more" |o| { group(o); o.crash_in_write = 10; o.down_ms = (50, 1_000) },
     // A write error is ignored.
     WriteErrorSwallowed "write-error-swallowed" |o| { group(o); o.disk_error = 8; crashes(o) },
@@ -65,7 +65,7 @@ mutants! {
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.
     EndedBeforeItEnded "ended-before-it-ended" |o| { script(o); o.whim_every_ms = 2_000 },
-    // A launch without an answer counts as failed permanently.
+    // A launch without an answer counts as a permanent failure.
     NoAnswerTakenForFailure "no-answer-taken-for-failure" |o| { group(o); o.cloud_lost = 300 },
     // The API creates a token that allows one more use than the user asked for.
     TokenGoodForTwo "token-good-for-two" |o| { o.outsiders = 2; o.steal = 900 },
@@ -82,7 +82,7 @@ mutants! {
     },
     // The cluster forgets clients when there are too many, even clients that wrote a moment ago.
     ForgottenClient "forgotten-client" |o| { group(o); (o.crowd, o.call_loss, o.think_ms) = (1_000, 200, 20) },
-    // Each node assumes that the clocks of all voters show the same time as its own clock.
+    // Each node assumes that every voter's clock agrees with its own.
     OneClockForAll "one-clock-for-all" |o| { group(o); o.leap = 1_000; o.clock_jump_every_ms = 2_000 },
     // After the loss of a majority, the survivor with the shortest log continues, not the one with the newest log.
     ShorterLogRecovered "shorter-log-recovered" |o| loss(o),
@@ -90,7 +90,7 @@ mutants! {
     RecoveredInOldTerms "recovered-in-old-terms" |o| loss(o),
     // A survivor that has waited long enough continues alone, although no user asked for it.
     RecoveredBySilence "recovered-by-silence" |o| loss(o),
-    // When a node that a user started by hand joins, the cluster terminates one of its own machines.
+    // When a manually started node joins, the cluster terminates one of its own machines.
     JoinEndsMachine "join-ends-machine" |o| { group(o); o.outsiders = 3 },
     // The driver reports a refused launch as successful.
     RefusedLaunchCounts "refused-launch-counts" |o| { group(o); (o.refuse_every_ms, o.refuse_ms) = (1_000, (1_000, 8_000)) },
@@ -108,7 +108,7 @@ mutants! {
     ImageTooEarly "image-too-early" |o| containers(o),
     // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while the current task still runs.
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
-    // The runtime fetches the task's image, but not its local files from the folder of cluster.js.
+    // The runtime fetches the task's image, but not its local files, which come from the folder that contains cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
     // The state says that the volumes of a lost node are on another node.
     VolumeMovesWithItsTask "volume-moves-with-its-task" |o| {
@@ -120,14 +120,14 @@ mutants! {
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
     // A volume is replaced with a restored copy, but the tasks that write to the old volume keep running.
     CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
-    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if it hangs or has
+    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if the daemon hangs or has
     // restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
     // A move fills the new volume from its early copy, which was made while the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // A service that must wait until another one is healthy waits only until that one has started.
+    // A service waits only for another service to start, although it should wait for that service to be healthy.
     GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // Like an older runtime, the runtime does no health checks. So tasks count as running as soon as their grace period has passed.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
@@ -149,7 +149,7 @@ mutants! {
     NoticeForgotten "notice-forgotten" |o| {
         group(o); crashes(o); (o.notices, o.notices_fail, o.older_build, o.upgrade_every_ms, o.safety_ms) = (true, 0, false, 0, 30_000)
     },
-    // A node always reports the address that it had first.
+    // A node always reports its original address.
     FirstAddressReported "first-address-reported" |o| { group(o); calm(o); o.move_every_ms = 2_000 },
     // The answers to reports do not say where the answering manager's log ends.
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },

@@ -25,7 +25,7 @@ pub struct Network {
     pub hidden: BTreeSet<usize>,
     /// True once machines have changed their addresses and the user has written new seeds into each disco.toml.
     pub has_moved: bool,
-    /// When a leader's attempt to connect to each node last failed.
+    /// For each node: the last time that a leader failed to connect to it.
     pub not_reached_at: BTreeMap<NodeId, u64>,
     latest: u64,
 }

@@ -40,7 +40,7 @@ use std::{
 
 /// Much shorter than in production, because a history is short.
 const SET_BACK_AFTER_MS: u64 = 3_000;
-/// Longer than a client repeats a request.
+/// Longer than the time for which a client retries a request.
 pub const ANSWERS_KEPT_MS: u64 = 24_000;
 /// The number of clients that the cluster remembers. It is enough for one crowd of clients (`crowd.rs`), but not for two.
 const CLIENTS_MAX: usize = 400;
@@ -62,14 +62,14 @@ pub struct Machine {
     pub life: u64,
     pub drift_ppm: i64,
     pub skew_ms: i64,
-    /// Earlier values of `skew_ms`, and until when each was valid.
+    /// Earlier values of `skew_ms`, each with the time at which it was replaced.
     pub skews: Vec<(u64, i64)>,
     pub paused_until: u64,
     /// How long the machine's process has hung since all faults ended. Only time during which another node was the leader is counted.
     pub hung_ms: u64,
     /// The machine's disk is full until this time.
     pub full_until: u64,
-    /// By how much each write takes longer than on other machines.
+    /// How much longer each write takes than on other machines.
     pub slow_disk_ms: u64,
     /// How long its daemon waits for a manager before it follows its last stored orders.
     pub alone_after_ms: u64,
@@ -99,7 +99,7 @@ pub struct Identity {
     pub genesis: Option<Genesis>,
     /// The secret part of the token with which it may join.
     pub secret: String,
-    /// The addresses that a joining node asks, and later the last known addresses of the managers.
+    /// The addresses that the node contacts in order to join. After the join, the last known addresses of the managers.
     pub seeds: Vec<ManagerAddress>,
     pub admission: Option<Admission>,
 }
@@ -153,7 +153,7 @@ pub enum Body {
 }
 
 impl Running {
-    /// Whether the access list contains this node as a manager. The API's authorizer checks the same.
+    /// Whether the access list contains this node as a manager. The API's authorizer makes the same check.
     pub fn knows_as_manager(&self, node: NodeId) -> bool {
         self.access.as_ref().is_some_and(|access| access.nodes.iter().any(|(known, _, manager)| *known == node && *manager))
     }

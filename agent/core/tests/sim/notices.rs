@@ -62,7 +62,7 @@ impl World {
             if posted.is_some_and(|posted| posted.is_empty() == status.problems.is_empty()) {
                 return;
             }
-            assert!(self.now < end, "violation: the status has the problems {:?}, but the notices {posted:?}", status.problems);
+            assert!(self.now < end, "violation: the status has the problems {:?}, but {posted:?} were posted", status.problems);
         }
     }
 }

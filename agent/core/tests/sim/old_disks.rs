@@ -1,5 +1,5 @@
-//! Simulates two faults that happen among the other faults of a history. An *old disk*: a machine's disk is replaced with an earlier
-//! backup. A *doubled disk*: a second machine (the copy) starts with a copy of the disk of another machine (the original).
+//! Simulates two disk faults that happen alongside the other faults of a history. An *old disk*: a machine's disk is replaced with an
+//! earlier backup. A *doubled disk*: a second machine (the copy) starts with a copy of the disk of another machine (the original).
 //!
 //! A node can detect these faults only by asking other nodes. Without an answer, an old disk looks like a normal restart, and a copy looks
 //! like a machine that has moved (`docs/decisions/0012`). The other faults often prevent the answer. So the simulation ends such a process
@@ -38,10 +38,10 @@ pub struct OldDisks {
     pub outcasts: BTreeSet<usize>,
 }
 
-/// A machine that got an old disk and has not yet received all entries that it had acknowledged before.
+/// A machine that was given an old disk, and still lacks some of the entries that it had acknowledged earlier.
 struct Old {
     host: usize,
-    /// The machine's process (`Machine::life`) that got an answer from a leader that had committed all these entries.
+    /// Which of the machine's processes (`Machine::life`) got an answer from a leader that had committed all these entries.
     answered_in: Option<u64>,
     /// The last index of the leader's log and the leader's term, at the time when the disk was replaced.
     index: u64,
@@ -89,7 +89,7 @@ impl World {
             let has_promised = self.machines[victim].disk.durable.member.is_some() || backup.store.member.is_some();
             self.restore(victim, backup);
             self.old_disks.old = has_promised.then_some(Old { host: victim, answered_in: None, index, term });
-            // The managers that the old disk names may be gone, so the node needs seeds.
+            // The managers listed on the old disk may be gone, so the node needs seeds.
             self.network.has_moved = true;
             let seeds = self.managers_in_dns();
             self.machines[victim].identity.seeds.extend(seeds);
@@ -193,7 +193,7 @@ impl World {
         }
     }
 
-    /// Ends a process with an old or a doubled disk if it is about to vote although it has got no answer from the other nodes.
+    /// Ends a process with an old or a doubled disk if it is about to vote without having received an answer from the other nodes.
     pub fn end_if_unanswered(&mut self, host: usize) {
         let votes = |world: &World| world.consensus(host).is_some_and(|consensus| consensus.supported() != Supported::NONE);
         if self.old_disks.copy.as_ref().is_some_and(|copy| copy.host == host) && votes(self) {

@@ -1,8 +1,8 @@
 //! Simulates a user who repairs a cluster that has lost its majority, as with `disco recover`. Also checks which writes the repair loses.
 //!
 //! The user asks all surviving managers for their logs, and the survivor with the newest log continues alone. The other managers must
-//! really be lost. Either the provider confirms that, or the user, who knows which machines are down. An acknowledged write must be kept if
-//! any survivor that answers still has it. Only writes that no survivor has may be lost.
+//! really be lost. That is confirmed either by the provider or by the user, who knows which machines are down. An acknowledged write must
+//! be kept if any responding survivor still has it. A write may be lost only if no survivor has it.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -23,7 +23,7 @@ use disco_core::{
     },
 };
 
-/// How long one node may take to answer, and how long all attempts together may take until a survivor continues.
+/// The time limit for one node's answer, and the total time limit for getting a survivor to continue.
 const ANSWER_MS: u64 = 4_000;
 const PATIENCE_MS: u64 = 60_000;
 const AGAIN_MS: u64 = 200;

@@ -100,7 +100,8 @@ pub struct Options {
     pub ending_is_loss: bool,
     /// Whether the history ends with a machine that accepts no incoming connections.
     pub ending_is_hidden: bool,
-    /// Whether the history ends with most members getting old backups of their disks, or with a second machine that has a copy of a disk.
+    /// `ending_is_old`: whether the history ends with most members getting old backups of their disks. `ending_is_doubled`: whether it ends
+    /// with a second machine that has a copy of a disk.
     pub ending_is_old: bool,
     pub ending_is_doubled: bool,
     /// Whether removed members start again at the very end of the history.
@@ -130,7 +131,7 @@ pub struct Options {
     pub links: bool,
     pub task_trouble: u64,
     pub whim_every_ms: u64,
-    /// Whether machines begin with a program that lacks the newest kind of command, and get the newer program one after the other.
+    /// Whether machines begin with a program that lacks the newest kind of command, and are then upgraded one after the other.
     pub older_build: bool,
     /// Whether the cluster posts its problems, and the probability that a post fails.
     pub notices: bool,
@@ -168,14 +169,14 @@ impl Options {
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
-        // The cluster also refuses services with a schedule until then.
+        // The cluster also refuses scheduled services until an upgrade is finished.
         options.ending_is_schedule &= options.services && !options.older_build;
         // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
         options.health &= !options.older_build;
-        // Public names also need a finished upgrade. In addition, they rule out large clock jumps, which would make certificates expire at
-        // any time.
+        // Public names also need a finished upgrade. In addition, they rule out large clock jumps, which would make certificates expire
+        // unpredictably.
         options.public &= options.services && !options.older_build && options.leap == 0;
         options.links &= !options.older_build;
         options
@@ -277,8 +278,7 @@ impl Options {
         }
     }
 
-    /// Draws options that were added later, and a new length for most histories: most histories are short, because most faults have their
-    /// effect early or not at all.
+    /// Draws the options that were added later. Also shortens most histories, because a fault usually has its effect early or not at all.
     pub fn draw_the_rest(&mut self, rng: &mut Rng) {
         if rng.chance(600) {
             self.safety_ms = rng.between(4_000, 12_000);
@@ -296,7 +296,7 @@ impl Options {
         }
     }
 
-    /// Draws the joins with a user's token, and the provider's faults: refused launches, and machines that are missing from its list.
+    /// Draws the options for joins with user-created tokens, and for the provider's faults (refused launches and unlisted machines).
     pub fn draw_machines(&mut self, rng: &mut Rng) {
         if rng.chance(400) {
             self.outsiders = rng.between(1, 3) as u32;

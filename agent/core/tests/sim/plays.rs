@@ -41,8 +41,8 @@ const LOOK_MS: u64 = 10;
 
 struct Stage {
     world: World,
-    /// The machine that `leader` meant in the last step that used this word, for example to cut off or kill the leader. Later steps call it
-    /// `old`.
+    /// The machine that the word `leader` most recently referred to, for example in a step that cut off or killed the leader. Later steps
+    /// call this machine `old`.
     old: Option<usize>,
     sequence: u64,
 }
@@ -162,8 +162,8 @@ impl Stage {
         }
     }
 
-    /// Returns the machine that a word in the script means. `leader` is the current leader, and `follower` is the first other machine that
-    /// runs.
+    /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower` is the first running machine other than
+    /// the leader.
     fn who(&mut self, who: &str) -> Result<usize, String> {
         let leader = self.world.leader().ok_or("no node leads")?;
         if who == "leader" {

@@ -118,7 +118,7 @@ impl World {
                 return Some(format!("the script of {project} is at version {} of {}: {}", script.applied, script.version, script.error));
             }
             let in_force = script.current().map(|set| &set.files);
-            assert!(in_force == Some(files), "violation: the folder of {project} applied {files:?} last, but {in_force:?} is in force");
+            assert!(in_force == Some(files), "violation: {files:?} was last applied to {project}, but {in_force:?} is in force");
             let declared = state.key(project, crate::scripts::DECLARED).map(|record| record.value.as_slice());
             assert!(
                 declared == files.values().next().map(String::as_bytes),

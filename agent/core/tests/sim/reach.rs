@@ -17,9 +17,9 @@ use disco_core::model::{
     query::{Answer, Query, Request, View},
 };
 
-/// The other nodes must come to rest within this time. It includes up to 60 s for which a lost or unreachable voter keeps its seat.
+/// The other nodes must come to rest within this time. It allows for a lost or unreachable voter keeping its seat for up to 60 s.
 const WITHOUT_WITHIN_MS: u64 = 150_000;
-/// The maximum time from the start of a failed attempt to connect until the end of the leader's next attempt.
+/// The maximum time between the start of a failed connection attempt and the end of the leader's next attempt.
 const TESTED_AGAIN_MS: u64 = 6_000;
 
 impl World {

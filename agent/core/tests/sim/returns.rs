@@ -18,14 +18,14 @@ use disco_core::model::{
 };
 
 const ANSWER_MS: u64 = 4_000;
-/// How long the checks watch the cluster. This is longer than a starting member waits for answers, plus the time for an election.
+/// How long the checks watch the cluster. This exceeds a starting member's wait for answers plus the time for an election.
 const WATCHED_MS: u64 = 14_000;
 const WITHIN_MS: u64 = 40_000;
 const WRITER: u64 = 3_000;
 const KEY: &str = "promised";
 
-/// Gives all members except one a backup of their disk from before an acknowledged write. The members with old disks are a majority, but
-/// must not elect a leader among themselves.
+/// Rolls the disks of all but one member back to a backup taken before an acknowledged write. The members with old disks are a majority,
+/// but must not elect a leader among themselves.
 pub fn disks_go_back(world: &mut World) {
     let nodes = *world.rng.pick(&[2, 3, 3, 5]).expect("not empty");
     manage(world, nodes.max(3));
@@ -64,14 +64,14 @@ pub fn disks_go_back(world: &mut World) {
     settle(world);
     let answer = world.ask(None, Request::Read { stale: true, query: Query::KvGet(KEY.into()) }, ANSWER_MS);
     if let Some(Answer::Read { view: View::Kv { value, .. }, .. }) = answer {
-        assert!(value == Some(vec![2]), "violation: an acknowledged write is lost with old disks");
+        assert!(value == Some(vec![2]), "violation: old disks caused the loss of an acknowledged write");
     }
     history::close(world);
     world.counts.add(if has_one_voter { Count::OldOnlyVoters } else { Count::OldMajorities });
 }
 
-/// Starts a second machine with a copy of a node's disk. This machine must not take part in the cluster, and the status must report it as
-/// long as it runs.
+/// Starts a second machine with a copy of a node's disk. This machine must not take part in the cluster, and the status must report it for
+/// as long as it runs.
 pub fn a_disk_is_doubled(world: &mut World) {
     let Some(state) = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state()) else { return };
     let hosts: Vec<usize> = state.nodes.keys().filter_map(|node| world.host_of(*node)).collect();

@@ -23,7 +23,7 @@ thread_local! {
     static PANICKED_AT: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// One history in this many runs twice, to check that the simulation is deterministic: both runs must give the same trace.
+/// Every nth history is run twice, to check that the simulation is deterministic: both runs must give the same trace.
 const TWICE_EVERY: u64 = 20;
 /// A long run prints its progress each time this many histories have finished.
 const SAID_EVERY: usize = 5_000;
@@ -36,7 +36,7 @@ pub struct Run {
     pub origin: Origin,
     /// Seeds that run first.
     pub listed: Vec<u64>,
-    /// After the listed seeds, `seeds` consecutive seeds run. This is the first of them.
+    /// The first of the consecutive seeds that run after the listed ones. `seeds` says how many there are.
     pub start: u64,
     pub seeds: u64,
     pub until: Option<Instant>,
@@ -66,8 +66,8 @@ impl Results {
     }
 }
 
-/// Replaces the panic hook with one that prints nothing. The checkers report a violation by panicking, and its text must be printed later,
-/// together with the result of the history.
+/// Replaces the panic hook with one that prints nothing. The checkers report a violation by panicking, and the violation's text must be
+/// printed later, together with the result of the history.
 pub fn listen_to_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(|place| format!("{}:{}", place.file(), place.line()));

@@ -30,7 +30,7 @@ const STORM_MS: u64 = 3 * MINUTE_MS;
 const QUIET_MINUTES: u64 = 2;
 /// How late a run may begin. The cluster's time may be wrong by this much.
 const LATE_MS: u64 = 15_000;
-/// By how much clocks are wrong.
+/// The possible clock skews.
 const LEAPS_MS: [i64; 6] = [0, 0, 5 * 60_000, -5 * 60_000, HOUR_MS, 300 * 24 * HOUR_MS];
 
 /// Changes a spec so that the service runs each minute and is not restarted when its program ends.
@@ -64,7 +64,7 @@ pub fn play_in(world: &mut World) {
     for minute in minutes {
         assert!(
             seen.by_time.contains_key(&minute),
-            "violation: no run for {minute}, a time in quiet minutes; there are {:?}",
+            "violation: no run for the fault-free minute {minute}; the runs are {:?}",
             seen.by_time
         );
     }
@@ -110,6 +110,6 @@ impl Seen {
             assert!(other.is_none(), "violation: tasks {other:?} and {:?} run for the same time {}", run.task, run.due_ms);
         }
         self.newest = runs.newest.iter().map(|run| run.task).max().max(self.newest);
-        assert!(runs.going() <= 1, "violation: two runs go on at the same time: {runs:?}");
+        assert!(runs.going() <= 1, "violation: two runs are active at the same time: {runs:?}");
     }
 }

@@ -1,8 +1,8 @@
-//! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services that is separated by `;`. For example,
-//! `web 3 a … redis,data;all every b … -` declares the services `web` and `all`. Calls of a script take time and may fail.
+//! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services separated by `;`. For example, `web 3 a …
+//! redis,data;all every b … -` declares the services `web` and `all`. Calls of a script take time and may fail.
 //!
-//! Each write of a hook contains the term in which the hook ran. Some writes are delayed, so another leader may have been elected before
-//! they arrive. A write may take effect only in a log entry of the same term.
+//! Each write made by a hook contains the term in which the hook ran. Some writes are delayed, so another leader may have been elected
+//! before they arrive. A write may take effect only in a log entry of the same term.
 
 use crate::{
     calls::Caller,
@@ -199,7 +199,8 @@ impl World {
         self.later((1, late), Event::FencedWrite { host, term, project });
     }
 
-    /// Sends a hook's write from the executor to the daemon on the same machine, even if another node leads meanwhile.
+    /// Sends a hook's write from the executor to the daemon on the same machine, even if another node has become the leader in the
+    /// meantime.
     pub fn fenced_write(&mut self, host: usize, term: u64, project: Project) {
         if self.workload.quiet {
             return;

@@ -1,4 +1,4 @@
-//! Simulates secrets. The administrator sets them at random moments, and two services each need one secret.
+//! Simulates secrets. The administrator sets them at random moments, and two services need one secret each.
 //!
 //! A node may get only the secrets that its own tasks need. No log entry, snapshot or log line may contain a secret in plain text. When the
 //! cluster is at rest, each task must have been started with the newest value of its secret.
@@ -35,7 +35,7 @@ fn is_plain(bytes: &[u8]) -> bool {
     bytes.split(|byte| *byte == MARK.as_bytes()[0]).skip(1).any(|rest| rest.starts_with(&MARK.as_bytes()[1..]))
 }
 
-/// Lets the declared services use their secrets.
+/// Adds the secrets to the declared services that need them.
 pub fn declare(declaration: &mut Declaration) {
     for (service, secret) in USERS {
         if let Some(spec) = declaration.services.get_mut(service) {
@@ -103,7 +103,7 @@ impl World {
     }
 
     /// Describes a running task that was not started with the newest value of its secret, if there is one. A task of an earlier version may
-    /// keep the old value, because it is possible that no node can run the new version.
+    /// keep the old value, because there may be no node that can run the new version.
     pub fn missing_secrets(&self, state: &State, leader: usize) -> Option<String> {
         let secrets = state.secrets.iter().flatten();
         let sealer = Sealer::new(&self.machines[leader].disk.keyring.as_ref()?.secrets_key);

@@ -24,7 +24,7 @@ const LINKS: [(&str, &str); 2] = [("web", "db"), ("all", "web")];
 /// A service has no links while it runs this program. So updates add and remove links.
 const CALLS_NOTHING: &str = "b";
 
-/// Lets some declared services call others.
+/// Adds links between some of the declared services.
 pub fn declare(declaration: &mut Declaration) {
     for (service, target) in LINKS {
         if let Some(spec) = declaration.services.get_mut(service).filter(|spec| spec.command[0] != CALLS_NOTHING) {
@@ -35,7 +35,7 @@ pub fn declare(declaration: &mut Declaration) {
 
 /// Whether simulated scripts can declare this link. Both names are full names.
 fn is_ever_declared(caller: &Caller) -> bool {
-    // A service that `disco run` has made has the same links as the declared service from which it was derived.
+    // A service created by `disco run` has the same links as the declared service from which it was derived.
     let short = |name: &str| single_of(name).unwrap_or(name).rsplit('/').next().unwrap_or_default().to_owned();
     let project = |name: &str| name.rsplit_once('/').map(|(project, _)| project.to_owned());
     project(&caller.service) == project(&caller.target)

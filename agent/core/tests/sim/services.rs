@@ -1,4 +1,4 @@
-//! Random changes of services, as users make them, and checks of the services once the cluster is at rest.
+//! Makes random changes to services, as users would, and checks the services once the cluster is at rest.
 //!
 //! When the cluster is at rest, exactly the declared copies must run. A copy may be missing only if no node has room for it. To check this
 //! independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
@@ -101,7 +101,7 @@ impl World {
             return Some(missing);
         }
         for service in state.services.values().filter(|service| service.spec().schedule.is_none()) {
-            // A service that `disco run` has made must be removed when its program ends.
+            // A service created by `disco run` must be removed when its program ends.
             let remains = single_of(&service.name).map(|_| format!("service {} is not removed", service.name));
             match remains.or_else(|| missing_of(state, service)) {
                 Some(_) if is_blocked(state, service) => *blocked += 1,
@@ -174,8 +174,8 @@ pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without:
     takes(node, spec) && fits && has_volumes_for(state, service, node)
 }
 
-/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, no old task
-/// of another service may still use one of the volumes after that service has stopped declaring it.
+/// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, if another
+/// service has stopped declaring one of the volumes, none of its old tasks may still be using that volume.
 fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) -> bool {
     let needs = |name: &str| service.spec().data().any(|needed| needed == name);
     let keeps = |task: &TaskRecord| {

@@ -1,4 +1,4 @@
-//! The simulated runtime of a machine, and checks of its tasks.
+//! Simulates the runtime of a machine, and checks its tasks.
 //!
 //! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops permanently,
 //! and sometimes when its machine restarts.
@@ -44,7 +44,7 @@ pub struct Runtime {
     spoken_to: u64,
     /// The orders that are stored on its disk.
     pub assignment: Option<Orders>,
-    /// The secrets with which each task was started last.
+    /// The secrets that each task was given at its most recent start.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     pids: u32,
     /// The log index of the newest orders that the daemon accepted. A manager reads its orders from its own state, so for a manager this is
@@ -79,9 +79,9 @@ pub enum TaskStep {
     Ends(TaskNumber, u32, Exit),
     /// The process fails at random, unless all faults have ended by then.
     Fails(TaskNumber, u32, Exit),
-    /// The lease of the process with this pid may be over.
+    /// The lease of the process with this pid may have expired.
     Lapses(TaskNumber, u32),
-    /// The process with this pid is checked.
+    /// A health check is due for the process with this pid.
     Checks(TaskNumber, u32),
     /// The download of the image with this name has ended. The first number identifies the daemon process that began it (`Machine::life`).
     /// If a version is given, the image is for that future version of the service, and not for the task itself.
@@ -89,7 +89,7 @@ pub enum TaskStep {
 }
 
 impl World {
-    /// Reports the tasks on the machine's disk to the daemon, which has just started.
+    /// Tells a newly started daemon which tasks are recorded on the machine's disk.
     pub fn find_tasks(&mut self, host: usize) {
         if !self.options.services || self.old_disks.outcasts.contains(&host) {
             return;
@@ -142,8 +142,8 @@ impl World {
             TaskCall::Start { order, secrets, .. } => {
                 let number = order.number;
                 self.started_with(host, &order, secrets);
-                // A machine that the user gave up must not start tasks, unless it is still in the cluster. A lost manager stays in the
-                // cluster if it has volumes, and its tasks run again if it returns.
+                // If the user has given up a machine, it must not start tasks, unless it is still in the cluster. A lost manager stays in
+                // the cluster if it has volumes, and its tasks run again if it returns.
                 let node = self.machines[host].identity.node;
                 let is_known = self.checkers.machines.state().is_some_and(|state| state.nodes.contains_key(&node));
                 let is_out = self.machines[host].given_up && !is_known;
@@ -225,11 +225,11 @@ impl World {
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
                 let runtime = &mut self.machines[host].runtime;
-                // With this mutant, skip the assertion below, so that the checks of volumes have to find the mutant.
+                // With this mutant, skip the assertion below, so that it is up to the volume checks to find the mutant.
                 if self.mutant == Some(Mutant::VolumeInUseTwice) && runtime.running.contains_key(&number) {
                     return;
                 }
-                assert!(!runtime.running.contains_key(&number), "violation: n{host} forgets task {} which runs", number.0);
+                assert!(!runtime.running.contains_key(&number), "violation: n{host} forgets the running task {}", number.0);
                 runtime.records.remove(&number);
                 self.image_forgotten(host, number);
             }
@@ -296,7 +296,7 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Task { number, event } });
     }
 
-    /// Ends all tasks of a machine, because the machine stops and not only its daemon.
+    /// Ends all tasks of a machine. Used when the whole machine stops, not just its daemon.
     pub fn tasks_end(&mut self, host: usize) {
         self.machines[host].runtime.running.clear();
         self.machines[host].runtime.ports.clear();

@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, rc::Rc};
 
 /// Once this kind of command is allowed, the cluster can set its time back, and it forgets clients by their age.
 pub const KIND_OF_TIME: u32 = 6;
-/// The maximum time in which new entries may all have the same time stamp.
+/// How long new entries may keep getting the same time stamp.
 const STILL_MS_MAX: u64 = 15_000;
 /// Clocks that differ by at most this much are treated as equal. Messages and entries may be delayed by the same amount.
 const SAME_MS: u64 = 20_000;
@@ -32,17 +32,17 @@ const LATE_MS: u64 = 500;
 /// Clocks run up to 5 % too fast. So a wait is long enough if it lasted this percentage of the required time.
 const ENOUGH: u64 = 94;
 /// The lifetime of a short-lived token, and the extra time after which the token must certainly be refused. The extra time is needed
-/// because a restart of all nodes may lose a part of the time that they have measured.
+/// because the nodes may lose some of their measured time if they all restart.
 const SHORT_TTL_MS: u64 = 1_000;
 const EXPIRED_AFTER_MS: u64 = 9_000;
-/// The time between two checks for a leader.
+/// How often the simulation checks whether there is a leader.
 pub const LED_MS: u64 = 500;
 
 #[derive(Default)]
 pub struct Times {
     /// The newest stamp, and when it was first seen.
     newest: Option<(u64, u64)>,
-    /// The current term, and the time since which its entries have had no newer time stamp.
+    /// The current term, and when the time stamps of its entries stopped advancing.
     still_since: Option<(u64, u64)>,
     /// Nodes that are lost or joining according to the log, and since when.
     away: BTreeMap<NodeId, u64>,

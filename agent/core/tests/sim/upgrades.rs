@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// The program on trial is confirmed.
+    /// Confirms the program on trial.
     pub fn confirm(&mut self, host: usize) {
         self.machines[host].trial = None;
         self.input(host, Input::Confirmed);

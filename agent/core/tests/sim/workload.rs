@@ -49,7 +49,7 @@ pub struct Workload {
     /// Certificate and key of every CA that was ever requested, in the order of the requests.
     pub ca_keys: Vec<(Vec<u8>, Vec<u8>)>,
     pub vanished_at: Option<u64>,
-    /// The registry sends no images until this time.
+    /// The image registry is unavailable until this time.
     pub registry_back_at: u64,
     /// Set when clients must finish their requests and begin no new ones.
     pub closing: bool,
@@ -131,7 +131,7 @@ impl Workload {
         let active = cloud.active();
         assert!(active <= self.max_nodes as usize, "violation: {active} instances cost money, max_nodes is {}", self.max_nodes);
         let launches = cloud.by_operation.len();
-        assert!(launches <= self.max_launches as usize, "violation: {launches} launches, the brake is at {}", self.max_launches);
+        assert!(launches <= self.max_launches as usize, "violation: {launches} launches, but the limit is {}", self.max_launches);
     }
 
     /// Whether the keyring's main key belongs to this CA.
@@ -190,7 +190,7 @@ impl World {
     /// answers.
     pub fn any_host(&mut self) -> Option<usize> {
         let hosts: Vec<usize> = (0..self.machines.len()).filter(|host| self.machines[*host].running().is_some()).collect();
-        // Prefer managers. Workers cannot forward a user's request, so real users often ask a manager that has answered before.
+        // Prefer managers. Workers cannot forward a user's request, so real users often go back to a manager that has answered before.
         let managers: Vec<usize> = hosts.iter().copied().filter(|host| self.consensus(*host).is_some()).collect();
         let among = if !managers.is_empty() && self.rng.chance(500) { &managers } else { &hosts };
         self.rng.pick(among).copied()

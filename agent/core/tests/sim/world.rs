@@ -130,7 +130,7 @@ pub enum Event {
         host: usize,
         step: TaskStep,
     },
-    /// A mutant makes this input from a node's old records.
+    /// An input that a mutant has built from a node's old records.
     OldRecords {
         host: usize,
         life: u64,

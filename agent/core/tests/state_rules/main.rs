@@ -162,8 +162,8 @@ fn a_leaders_report_that_a_node_is_alive_does_not_end_draining() {
     log.token("t", HOUR, 1);
     log.join("t", joiner(2));
     let node = NodeId(2);
-    // The leader's report that the node is alive may be outdated by the user's request to begin or end draining. In both cases below, the
-    // user's request decides the node's state.
+    // The user may begin or end draining just before the leader reports that the node is alive, which makes the report outdated. In both
+    // cases below, the user's request decides the node's state.
     for (drain, seen, comes_to) in [(true, NodeState::Ready, NodeState::Draining), (false, NodeState::Draining, NodeState::Ready)] {
         log.apply(Command::NodeState { node, state: NodeState::Lost, reason: "silent for 6.0 s".into() });
         log.apply(Command::NodeDrain { node, drain });
@@ -361,7 +361,7 @@ fn an_expired_token_stays_expired_when_time_goes_back() {
 
     log.stamp = 400 * day + HOUR / 2;
     assert_eq!(log.state.stamp_ms, log.stamp);
-    assert_eq!(log.state.nodes[&NodeId(1)].since_ms, 400 * day, "the node has still been lost for half an hour");
+    assert_eq!(log.state.nodes[&NodeId(1)].since_ms, 400 * day, "the node still counts as lost for half an hour");
     assert_eq!(code(&log.join("old", joiner(2))), "token_expired");
     assert_eq!(log.state.tokens["long"].expires_ms, 1000 * day, "the token keeps its full lifetime");
     assert_eq!(code(&log.join("new", joiner(3))), "ok");
@@ -427,7 +427,7 @@ fn the_state_keeps_only_what_it_needs_of_a_report_about_a_task() {
     log.apply(Command::TaskSeen { node, tasks: vec![seen.clone()] });
     let kept = &log.state.tasks[&seen.number].seen;
     assert_eq!((kept.ports.clone(), kept.error.len()), (BTreeMap::from([(80, 80)]), EVENT_TEXT_BYTES_MAX));
-    assert_eq!(log.state.news_of(node, &[seen]), [], "an equal report is no news");
+    assert_eq!(log.state.news_of(node, &[seen]), [], "a repeated report is not news");
 }
 
 #[test]
@@ -474,7 +474,7 @@ fn each_service_has_a_user_of_its_own_and_keeps_it() {
     set(&mut log, "web");
     assert_eq!(log.state.user_of("web"), Some(web), "the service gets its user back");
     assert!(![web, db].contains(&log.state.user_of("api").expect("the service has a user")));
-    // Services are created and removed. The state forgets the users of old services, but two services never have the same user.
+    // Create and remove many services. The state forgets the users of old services, but must never give two services the same user.
     for number in 0..2 * SERVICE_USERS_KEPT {
         let name = format!("s{number}");
         set(&mut log, &name);
@@ -491,7 +491,7 @@ fn services_of_an_earlier_release_get_their_users_when_the_upgrade_is_finished()
     log.state.kinds_allowed = Some(6);
     let spec = ServiceSpec { command: vec!["a".into()], ..ServiceSpec::default() };
     log.apply(Command::ServiceSet { name: "web".into(), spec: Box::new(spec) });
-    assert_eq!(log.state.user_of("web"), None, "members with the earlier release do not know users");
+    assert_eq!(log.state.user_of("web"), None, "the earlier release has no per-service users");
     log.apply(Command::KindsAllow(7));
     assert!(log.state.user_of("web").is_some());
 }

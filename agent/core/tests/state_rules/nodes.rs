@@ -56,7 +56,7 @@ fn the_name_of_a_lost_node_is_free_for_its_successor() {
     log.becomes(2, NodeState::Lost);
     log.admit(4, "web", &TokenLabels::new());
     assert_eq!((log.name(2), log.name(3), log.name(4)), ("web-0002", "web-0003", "web"));
-    // The lost node 2 returns. Its configuration still has the name `web`, which now belongs to node 4.
+    // Bring the lost node 2 back. Its configuration still has the name `web`, which now belongs to node 4.
     log.becomes(2, NodeState::Ready);
     log.describe(2, "web", &[]);
     assert_eq!((log.name(2), log.name(4)), ("web-0002", "web"));

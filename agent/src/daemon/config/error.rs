@@ -1,4 +1,4 @@
-//! Configuration errors. The message says what is wrong, and `hint` what the user can do about it.
+//! Configuration errors. The message says what is wrong, and `hint` says what the user can do about it.
 
 use std::{
     fmt, io,
@@ -36,7 +36,7 @@ pub enum ConfigError {
     Conflict { one: Origin, other: Origin, why: &'static str },
     #[error("{origin} needs `{other}`")]
     Needs { origin: Origin, other: &'static str },
-    #[error("heartbeat {heartbeat_ms}ms, election timeouts {min_ms}ms to {max_ms}ms cannot work together")]
+    #[error("heartbeat {heartbeat_ms}ms and election timeouts {min_ms}ms to {max_ms}ms are incompatible")]
     Timings { heartbeat_ms: u64, min_ms: u64, max_ms: u64 },
     #[error("no data dir is given")]
     NoDataDir,
@@ -66,13 +66,13 @@ impl ConfigError {
                 Some(format!("did you mean `{name}`?"))
             }
             ConfigError::UnknownFlag { .. } | ConfigError::UnknownKey { .. } | ConfigError::Arguments { .. } => {
-                Some("`discod --help` lists all of them".into())
+                Some("`discod --help` lists all flags and keys".into())
             }
             ConfigError::Value { allowed, .. } => Some(format!("allowed: {allowed}")),
             ConfigError::Timings { .. } => {
                 Some("two heartbeats must fit into election_timeout_min, which must be less than election_timeout_max".into())
             }
-            ConfigError::NoDataDir => Some("give --data-dir DIR, or data_dir in the file that --config names".into()),
+            ConfigError::NoDataDir => Some("pass --data-dir DIR, or set data_dir in the --config file".into()),
             ConfigError::NoAddress { .. } => Some("set `advertise = \"HOST:PORT\"` to the address at which other nodes reach this node".into()),
             ConfigError::Needs { other: "seeds", .. } => Some(
                 "seeds = [\"HOST\", …]: where this node looks for other nodes: addresses, DNS names, or the URL of a list (https://… or file:///…)"

@@ -33,18 +33,18 @@ pub const KEYS: &[Key] = &[
         "seeds",
         "HOST:PORT,…",
         "nodes to ask when this node joins, or lists of such nodes",
-        "at most 64 of host or host:port, like 10.0.0.5:5080, or https://… or file:///… of a list",
+        "up to 64 entries, each a host, a host:port like 10.0.0.5:5080, or the URL of a list (https://… or file:///…)",
     ),
     row("token", "TOKEN", "the join token, from `disco token create`", TOKEN),
     row("token_file", "FILE", "a file that holds the token", "a path"),
     row("originate", "", "start a new cluster, unless this node is in one or can join one through a seed", "true or false"),
-    row("originate_after", "TIME", "with seeds: look for a formed cluster this long first (default 10s)", "1s to 3600s"),
+    row("originate_after", "TIME", "with seeds: how long to look for an existing cluster first (default 10s)", "1s to 3600s"),
     row("image", "DIR", "the folder that `disco init --image` wrote: nodes with the same folder form one cluster", "a path"),
     row(
         "labels",
         "KEY=VALUE,…",
         "labels of this node, for the placement of services",
-        "at most 16 of key=value, each part at most 64 of A-Z a-z 0-9 . _ -",
+        "up to 16 key=value pairs; each key and value has up to 64 characters from A-Z a-z 0-9 . _ -",
     ),
     row("cluster_name", "NAME", "name of the cluster that this node starts", NAME),
     row("cluster_id", "ID", "id of the cluster that this node starts (default: random)", "16 lower-case hex digits"),
@@ -52,7 +52,7 @@ pub const KEYS: &[Key] = &[
     row("election_timeout_min", "TIME", "shortest silence of the leader before an election (default 1000ms)", "200ms to 60s"),
     row("election_timeout_max", "TIME", "longest silence of the leader before an election (default 2000ms)", "200ms to 60s"),
     row("lost_after", "TIME", "silence after which the leader declares a node lost (default 5s)", "1s to 600s"),
-    row("alone_after", "TIME", "if no manager answers this long after the start, follow the stored orders (default 30s)", "1s to 3600s"),
+    row("alone_after", "TIME", "time to wait for a manager at startup before following the stored orders (default 30s)", "1s to 3600s"),
     row("on_stop", "WHAT", "what happens to this node's tasks at SIGTERM: keep or stop (default keep)", "keep or stop"),
     row("runner", "SOCKET", "where the process that runs tasks listens (default: this node starts one)", "a path"),
     row(
@@ -74,9 +74,9 @@ pub const KEYS: &[Key] = &[
 const NAME: &str = "1 to 64 of A-Z a-z 0-9 . _ -, starting with a letter or digit";
 const TOKEN: &str = "a join token, DISCO1-…";
 
-/// The key of this name.
+/// Returns the key with this name.
 pub fn key_named(name: &str) -> &'static Key {
-    KEYS.iter().find(|key| key.name == name).expect("config asks only for names of the table")
+    KEYS.iter().find(|key| key.name == name).expect("config asks only for names in the table")
 }
 
 impl Key {
@@ -104,7 +104,7 @@ pub fn help() -> String {
          usage: discod --data-dir DIR [--config FILE] [flags]\n\n\
          Every flag is also a key of FILE (--heartbeat-interval: heartbeat_interval; --provider-kind: kind in\n\
          [provider]) and a variable (DISCO_HEARTBEAT_INTERVAL). A flag wins over a variable, a variable over FILE.\n\
-         Relative paths in FILE begin at its folder.\n",
+         Paths in FILE are relative to its folder.\n",
     );
     let _ = writeln!(text, "{TIME_HELP}\n");
     let mut line = |flag: &str, help: &str| {
@@ -119,8 +119,8 @@ pub fn help() -> String {
     line("-h, --help", "this text");
     line("-V, --version", "the version");
     text.push_str(
-        "\nSIGTERM transfers leadership and ends discod (its tasks: on_stop). SIGHUP (systemctl reload disco) reads `log`\n\
-         again and, where the node leads, runs cluster.js again; other keys take effect at the next start.\n",
+        "\nSIGTERM transfers leadership and ends discod (for its tasks, see on_stop). SIGHUP (systemctl reload disco) reads `log`\n\
+         again and, if this node is the leader, runs cluster.js again; other keys take effect at the next start.\n",
     );
     text
 }

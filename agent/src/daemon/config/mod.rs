@@ -67,7 +67,7 @@ pub struct Config {
     pub originate: bool,
     /// If the node has seeds: how long it looks for an existing cluster before it creates a new one.
     pub originate_after_ms: u64,
-    /// The absolute path of the folder in a prebuilt machine image that has the CA and the join token (see `image.rs`).
+    /// For a prebuilt machine image: the absolute path of the folder that holds the CA and the join token (see `image.rs`).
     pub image: Option<PathBuf>,
     pub labels: BTreeMap<String, String>,
     pub cluster_name: Option<String>,
@@ -75,7 +75,7 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     pub election_timeout_min_ms: u64,
     pub election_timeout_max_ms: u64,
-    /// While this node leads, it declares a node lost that has been silent for this long.
+    /// How long another node may be silent before this node, as the leader, declares it lost.
     pub lost_after_ms: u64,
     pub alone_after_ms: u64,
     /// Whether the node's tasks end when the daemon is asked to stop.
@@ -92,7 +92,7 @@ pub struct Config {
     pub provider: Option<ProviderConfig>,
 }
 
-/// `[provider]`: where this node creates machines while it leads.
+/// `[provider]`: where this node creates machines while it is the leader.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum ProviderConfig {
     /// `root` is the project's `.disco` folder; new instances get a copy of `binary`. Both are absolute.
@@ -355,7 +355,7 @@ impl Sources {
         self.conflict("token", "token_file", "a node has one token")?;
         self.conflict("image", "token", "an image holds a token")?;
         self.conflict("image", "token_file", "an image holds a token")?;
-        self.conflict("advertise", "bind_interface", "each says which address others use")?;
+        self.conflict("advertise", "bind_interface", "both set the address that other nodes use")?;
         if originate {
             // With `originate`, a node tries to join an existing cluster only if it has seeds. Without seeds, it would never use the token.
             let tokens = ["token", "token_file"].iter().find_map(|name| self.settings.get(name));

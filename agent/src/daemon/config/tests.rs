@@ -253,6 +253,6 @@ fn an_address_that_the_node_cannot_serve_is_refused() {
         ("127.0.0.1:5080", "127.0.0.2:5080"),
         ("127.0.0.1:5080", "node.example:5080"),
     ] {
-        both(listen, advertise).expect("a NAT or a relay may lead there");
+        both(listen, advertise).expect("a NAT or a relay may forward to the node");
     }
 }

@@ -42,7 +42,7 @@ impl Raw {
         }
     }
 
-    /// `keep` gives false, `stop` gives true.
+    /// Returns false for `keep` and true for `stop`.
     pub fn ends_on_stop(&self) -> Option<bool> {
         match self.text()? {
             "keep" => Some(false),

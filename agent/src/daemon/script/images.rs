@@ -25,12 +25,12 @@ use std::collections::BTreeMap;
 /// What `Image::registry` returns for a name without a registry.
 const HUB: &str = "docker.io";
 
-/// Asks registries, with the logins that a project has for them.
+/// Queries registries, using a project's registry logins.
 pub struct Registries<'a> {
     pub images: &'a Images,
     pub replica: &'a ReplicaHandle,
     pub project: &'a Project,
-    /// Whether this is `disco plan`, which uploads nothing. In that case, it is no error if the cluster lacks images and files that
+    /// Whether this is `disco plan`, which uploads nothing. In that case, it is not an error if the cluster lacks images and files that
     /// `disco apply` would upload.
     pub is_plan: bool,
 }
@@ -43,8 +43,8 @@ impl Registries<'_> {
     }
 }
 
-/// Sets the digests of the services' images, and of their local files from the folder of cluster.js. If a registry does not answer, an
-/// image that was resolved before keeps its previous digest.
+/// Fills in the digests of the services' images and local files (files from the folder that contains cluster.js). If a registry does not
+/// answer, an image that was resolved before keeps its previous digest.
 ///
 /// # Errors
 /// The cluster does not have a file or an image, or a registry does not know the image. The error is a message for the user.

@@ -36,7 +36,7 @@ use ops::ScriptFunctions;
 use smol::LocalExecutor;
 use std::{collections::BTreeMap, env, path::PathBuf, sync::Arc};
 
-/// Variables of this process that scripts must not see: the join token, and the service manager's socket.
+/// Environment variables of this process that scripts must not see: the join token, and the service manager's socket.
 const HIDDEN_VARIABLES: [&str; 2] = ["DISCO_TOKEN", "NOTIFY_SOCKET"];
 
 /// The error of a call whose executor was ended because the node had too little memory.
@@ -98,7 +98,7 @@ pub struct NodeFacts {
     pub node: NodeId,
     /// Name of the cluster.
     pub cluster: String,
-    /// How many external programs a script may run at the same time with its function `run`.
+    /// How many external programs a script may have running at once through the function `run`.
     pub commands_max: usize,
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
@@ -119,7 +119,7 @@ struct Runner {
     loaded: Option<LoadedScript>,
 }
 
-/// The script host for the current modules. The host is kept when its executor process ends, because the host has the list of functions
+/// The script host for the current modules. The host outlives its executor process, because it holds the list of functions
 /// that the script has registered.
 struct LoadedScript {
     version: u64,
@@ -154,7 +154,7 @@ async fn dispatch<T>(
                 });
                 let _ = lane.try_send(call);
             }
-            // The project's modules have changed, or the project is gone. Dropping the sender closes the lane and ends it.
+            // The project's modules have changed, or the project is gone. Dropping the sender shuts the lane down.
             Ok((Some(key), _)) => drop(lanes.remove(&key)),
             Ok((None, message)) => {
                 for lane in lanes.values() {
@@ -187,7 +187,7 @@ impl Runner {
         self.stop();
     }
 
-    /// Waits for the next message. Meanwhile, reaps the executor process if it ends after its idle time.
+    /// Waits for the next message. Meanwhile, reaps the executor process if it exits after being idle.
     async fn next_message(&mut self) -> Option<LaneMessage> {
         loop {
             let message = async { Some(self.words.recv().await.ok()) };
@@ -300,8 +300,8 @@ impl Runner {
         Ok(Ok(report))
     }
 
-    /// Fails if the declaration has containers but this machine cannot run containers. So the user gets the error at once, and not later
-    /// when a task fails.
+    /// Fails if the declaration has containers but this machine cannot run containers. This gives the user the error at once, rather than
+    /// later when a task fails.
     async fn can_run_containers(&self, declaration: &Declaration) -> Result<(), String> {
         let first = declaration.services.iter().find(|(_, spec)| spec.container.is_some());
         let (Some((service, _)), Some(tasks)) = (first, self.node_facts.tasks_of_all.clone()) else { return Ok(()) };

@@ -33,7 +33,7 @@ use std::{
 
 /// How long `scale` waits before it counts the ready nodes again.
 const SCALE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How many times to send a request while the node's queue is full.
+/// How many times to try sending a request if the node's queue is full.
 const BUSY_TRIES_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 

@@ -21,7 +21,7 @@ const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 #[derive(Clone)]
 pub struct Http {
     agent: Agent,
-    /// The header `Retry-After` of the last answer. `instant_acme` does not return it with errors.
+    /// The `Retry-After` header of the last response. `instant_acme` does not include it in its errors.
     retry_after: Arc<Mutex<Option<Duration>>>,
 }
 
@@ -42,7 +42,7 @@ impl Http {
         Ok(Http { agent, retry_after: Arc::default() })
     }
 
-    /// How long the server wanted us to wait when it last answered.
+    /// How long the server asked us to wait in its last response.
     pub fn retry_after(&self) -> Option<Duration> {
         *self.retry_after.lock().unwrap_or_else(PoisonError::into_inner)
     }

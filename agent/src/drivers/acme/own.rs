@@ -23,7 +23,7 @@ pub fn read(name: &str, source: &str, value: &SecretValue) -> Certified {
 type Parsed = (String, SecretValue, (u64, u64));
 
 fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
-    // Leave out the libraries' error messages. They quote the input, so the cluster's status would show the private key.
+    // Leave out the libraries' error messages. They quote the input, which would leak the private key into the cluster's status.
     let parts = pem::parse_many(value.as_bytes()).map_err(|_| "it is not PEM, or a part of it is damaged")?;
     let (chain, others): (Vec<Pem>, Vec<Pem>) = parts.into_iter().partition(|part| part.tag() == "CERTIFICATE");
     let first = chain.first().ok_or("it has no certificate, which begins with -----BEGIN CERTIFICATE-----")?.contents();
@@ -40,7 +40,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     })?;
     let certificate = CertificateDer::from(first);
     let certificate = ParsedCertificate::try_from(&certificate).map_err(|error| format!("it cannot be read: {error}"))?;
-    // A server name cannot contain `*`, so check one name that the wildcard matches.
+    // A server name cannot contain `*`, so for a wildcard, check a sample name that it matches.
     let server = ServerName::try_from(name.replace('*', "any")).map_err(|error| error.to_string())?;
     verify_server_name(&certificate, &server).map_err(|error| match error {
         Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {

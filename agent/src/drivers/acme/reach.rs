@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Authorities always send their first request to this port.
+/// Certificate authorities always send their first request to this port.
 const PORT: u16 = 80;
 const PATIENCE: Duration = Duration::from_secs(5);
 const ADDRESSES_MAX: usize = 8;

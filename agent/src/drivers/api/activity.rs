@@ -11,7 +11,7 @@ use std::sync::{
 pub enum Work {
     /// A request caused it: more requests are likely to follow.
     Asked,
-    /// Occasional work of the node itself, for example applying a change or reading an answer of the provider.
+    /// Occasional work of the node itself, for example applying a change or reading a response from the provider.
     Routine,
 }
 

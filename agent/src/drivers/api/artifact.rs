@@ -63,7 +63,7 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
     }
     let named = request.uri().path().strip_prefix("/artifact/").and_then(Digest::parse);
     let wanted = named.ok_or_else(|| {
-        refusal(StatusCode::BAD_REQUEST, "the path must be /artifact/ and the program's SHA-256 in lower-case hex digits")
+        refusal(StatusCode::BAD_REQUEST, "the path must be /artifact/ followed by the program's SHA-256 in lower-case hex digits")
     })?;
     admit(api, request).await?;
     let busy = || {
@@ -126,13 +126,13 @@ fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
     }
 }
 
-/// Returns only the data about the caller, without the request's body, method and path.
+/// Returns a request that holds only the information about the caller, without the request's body, method and path.
 fn bare(request: &Request<()>) -> tonic::Request<()> {
     tonic::Request::from_parts(Default::default(), request.extensions().clone(), ())
 }
 
 /// The chunks of one download, with a time limit. The stream cannot enforce the limit itself, because it is not polled if the client stops
-/// reading. So a separate timer task stops the reading of the file, and frees the slot for the next download.
+/// reading. So when the time is up, a separate timer task stops reading the file and frees the slot for the next download.
 pub(super) struct Sending {
     chunks: futures_lite::stream::Boxed<io::Result<Bytes>>,
     ends_at: Instant,
@@ -188,9 +188,9 @@ mod tests {
             file.send(Ok(Bytes::from_static(b"piece"))).await.expect("the channel has a receiver");
             // The slot is free although `sending` still exists and was never polled.
             let _next = places.acquire().await;
-            assert!(file.is_closed(), "reading the file has ended");
-            assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is no error"), "piece");
-            let ended = sending.next().await.expect("the stream does not end as if the file were complete");
+            assert!(file.is_closed(), "the file should no longer be read");
+            assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is data"), "piece");
+            let ended = sending.next().await.expect("the stream should report an error, not just end");
             assert_eq!(ended.expect_err("the rest is missing").kind(), io::ErrorKind::TimedOut);
         }));
     }

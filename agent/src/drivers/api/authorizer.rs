@@ -89,8 +89,8 @@ impl Authorizer {
         }
     }
 
-    /// Accepts an administrator or a manager, and returns the caller as an `Issuer`. The list of administrators needs this, because it
-    /// records who issued each certificate. `here` is the id of this node.
+    /// Accepts an administrator or a manager, and returns the caller as an `Issuer`. The list of administrators records the issuer of each
+    /// certificate. `here` is the id of this node.
     pub fn issuer<T>(&self, request: &Request<T>, what: &str, here: NodeId) -> Result<Issuer, Status> {
         self.admin_or_manager(request, what)?;
         let Some(certificate) = caller(request).certificate.as_ref() else { return Ok(Issuer::Socket(here)) };
@@ -101,8 +101,8 @@ impl Authorizer {
         })
     }
 
-    /// Whether this node has received the cluster's lists of nodes and administrators. Just after its start, the node does not have the
-    /// lists yet. During that time, a caller may belong to the cluster although this node has no entry for it.
+    /// Whether this node has received the cluster's lists of nodes and administrators. Right after startup, the node does not have the
+    /// lists yet. Until it does, a caller may belong to the cluster although this node has no entry for it.
     pub fn has_learned(&self) -> bool {
         !self.callers.access().authorities.trusted.is_empty()
     }

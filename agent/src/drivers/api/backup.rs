@@ -1,5 +1,5 @@
-//! Handles backups of the cluster's state. Encrypts a backup for a user's download or for the upload to the bucket, and receives a backup
-//! that must be restored.
+//! Handles backups of the cluster's state. Encrypts backups before a user downloads them or they are uploaded to the bucket, and receives
+//! backups to restore.
 
 use super::{Api, programs, tasks::logs::Replies};
 use crate::{
@@ -48,7 +48,7 @@ pub fn upload(api: &Arc<Api>, id: u64, (access, backup): (BucketAccess, PlainBac
 
 fn sealed(PlainBackup { key, content }: PlainBackup) -> io::Result<Vec<u8>> {
     let key = age::Key::from_bytes(key.as_bytes());
-    let key = key.ok_or_else(|| io::Error::other(format!("the secret `{BACKUP_KEY}` is no key; `disco backup FILE` sets it")))?;
+    let key = key.ok_or_else(|| io::Error::other(format!("the secret `{BACKUP_KEY}` is not a valid key; `disco backup FILE` sets it")))?;
     Ok(key.seal(content.as_bytes()))
 }
 

@@ -55,6 +55,6 @@ mod tests {
         assert!(woken.try_recv().is_ok());
         assert!(woken.try_recv().is_err());
         changes.notify();
-        assert!(woken.try_recv().is_ok(), "a watcher that was slow is still in the list");
+        assert!(woken.try_recv().is_ok(), "a slow watcher should stay in the list");
     }
 }

@@ -42,8 +42,8 @@ use tonic::Status;
 
 /// The answers to a request about a volume.
 pub type Outputs = Replies<v1::VolumeOutput>;
-/// The messages of a request after its first message. For an import, they are the pieces of an archive, followed by `end`. For a copy, they
-/// are the messages that the leader forwards from the other side.
+/// The messages that follow the first message of a request. For an import, they are the pieces of an archive, followed by `end`. For a
+/// copy, they are the messages that the leader forwards from the other side.
 pub(super) type Pieces = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies.
@@ -75,7 +75,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
 /// Serves the leader's request. The volume, or the repository, must be on this node.
 ///
 /// # Errors
-/// The process that runs tasks does not answer.
+/// The runner does not answer.
 pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let folder = disco_copies::Folder(keeper::folder_of(&api.copies, ask.number));
     Ok(with_signs(if ask.work == KEEP { keep(api, Box::new(folder), pieces) } else { copy(api, ask, pieces).await? }))
@@ -110,7 +110,7 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
 /// Deletes a repository of this node.
 ///
 /// # Errors
-/// The disk does not work.
+/// A disk error occurred.
 pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
     let folder = keeper::folder_of(&api.copies, repository);
     helpers::unblock(move || layers::delete(&folder)).await
@@ -214,7 +214,7 @@ impl Side {
         let (what, input) = (self.what, &self.input);
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
-            Err(gone(what, "takes no more data"))
+            Err(gone(what, "has stopped accepting data"))
         };
         let send = async {
             let sent = input.send(v1::VolumeInput { input: Some(In::Data(piece)) }).await;
@@ -285,14 +285,14 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
-                    // The time of the copy must not be earlier than the time of the order. Otherwise a compromised node could report an old
-                    // time, so that the leader would order new copies again and again.
+                    // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp
+                    // and make the leader order new copies endlessly.
                     return Ok(match (outcome, order.fill_from.is_some()) {
                         (CopyOutcome::Copied(copy), false) => {
                             CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
                         }
                         (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
-                            CopyOutcome::Failed("the node's answer does not fit the order".into())
+                            CopyOutcome::Failed("the node's answer does not match the request".into())
                         }
                         (other, _) => other,
                     });

@@ -59,7 +59,7 @@ pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Repli
     let query = asked.image.unwrap_or_default();
     let (image, file) = (digest(&query.digest)?, digest(&asked.digest)?);
     let place = api.image_files.clone().try_acquire_arc();
-    let place = place.ok_or_else(|| refuse("busy", "this node sends as many files of images as it can"))?;
+    let place = place.ok_or_else(|| refuse("busy", "this node is already sending as many image files as it can"))?;
     let chunks = match api.images.open_file(file, asked.offset).await {
         Some(opened) => artifacts::chunks(opened),
         None if may_ask_others(api, &query) => relay(api, image, file, asked.offset).await?,

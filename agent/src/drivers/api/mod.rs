@@ -68,16 +68,16 @@ pub struct Api {
     images: Arc<Images>,
     links: Links,
     ingress: Ingress,
-    /// Limits the connections of `disco forward`.
+    /// Limits the number of `disco forward` connections.
     tunnels: Arc<smol::lock::Semaphore>,
-    /// Limits how many files of images are sent at once.
+    /// Limits how many image files are sent at once.
     image_files: Arc<smol::lock::Semaphore>,
     /// Locked while this node receives a snapshot or a program. Each needs megabytes of memory, so the node receives only one at a time.
     snapshots: Mutex<()>,
     throttle: Throttle,
     artifacts: Artifacts,
     programs: ProgramStore,
-    /// The folder with the copies of volumes that this node keeps.
+    /// The folder in which this node keeps backup copies of volumes.
     copies: PathBuf,
     /// Limits how many programs are sent at once.
     fetches: Arc<smol::lock::Semaphore>,
@@ -128,7 +128,7 @@ impl Api {
     }
 }
 
-/// Splits a request into the data about the caller and the message. A stream keeps the data about the caller, so that it can check the
+/// Splits a request into its caller information and its message. A stream keeps the caller information, so that it can check the
 /// caller's rights again later.
 fn split_caller<T>(request: tonic::Request<T>) -> (tonic::Request<()>, T) {
     let (metadata, extensions, asked) = request.into_parts();

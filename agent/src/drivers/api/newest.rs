@@ -20,7 +20,7 @@ use tonic::Status;
 /// There is no such service, it uses no image, or the registry does not know the image.
 pub(super) async fn newest_image(api: &Api, principal: Principal, service: &str) -> Result<v1::NewestImageReply, Status> {
     if !api.authorizer.is_manager(api.node) {
-        return Err(refuse("not_a_manager", "this node is a worker; managers ask registries"));
+        return Err(refuse("not_a_manager", "this node is a worker; only managers query registries"));
     }
     let status = api.leaders_status(principal).await?;
     let known = status.services.iter().find(|known| known.name == service);

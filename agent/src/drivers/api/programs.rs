@@ -1,6 +1,6 @@
 //! Upgrades: which program a node runs, and how a node gets a new one.
 //!
-//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial* on one node after the other. During a
+//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial* on each node in turn. During a
 //! trial, the node runs the new program, but can still return to the previous one. `disco upgrade` either confirms or aborts each trial.
 //! The manager sends the program to each node that does not have it.
 
@@ -40,7 +40,7 @@ impl Api {
     /// Receives a program and stores it.
     ///
     /// # Errors
-    /// The program is too large, incomplete or has another digest, or the disk fails.
+    /// The program is too large, is incomplete or does not match its digest, or the disk fails.
     pub(super) async fn keep_program(&self, mut pieces: Streaming<v1::ProgramPiece>) -> Result<Done, Status> {
         let first = next(&mut pieces).await?.ok_or_else(|| refuse("invalid", "the stream with the program is empty"))?;
         let digest = digest(&first.sha256)?;
@@ -74,12 +74,12 @@ impl Api {
     /// Passes an administrator's request on to a node, or carries it out if it is for this node.
     ///
     /// # Errors
-    /// The node's refusal, or the node cannot be reached. [`NO_PROGRAM`]: neither the node nor this manager has the program.
+    /// The node refuses the request, or cannot be reached. [`NO_PROGRAM`]: neither the node nor this manager has the program.
     pub(super) async fn program(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&asked.node)?;
         let asked = v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
-        // Check whether this manager has the program only for the step `look`. The other steps do not need the answer, and the check must
-        // read the whole file.
+        // Only the step `look` needs to know whether this manager has the program. Skip the check for the other steps, because it reads the
+        // whole file.
         let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
             Some(digest) => self.has_program(digest).await,
             None => false,

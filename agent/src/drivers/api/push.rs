@@ -1,7 +1,8 @@
 //! `disco image push`: stores an image on the managers, without a registry.
 //!
-//! The archive arrives at one manager, and the other managers copy the image from that manager. The image's name is added to the replicated
-//! state only afterwards. So an image that has a name survives the loss of a node, as long as at least one other manager could copy it.
+//! The archive arrives at one manager, and the other managers copy the image from that manager. Only then is the image's name added to the
+//! replicated state. So an image that has a name survives the loss of a node, provided that at least one other manager has copied it
+//! successfully.
 
 use super::{Api, authorizer::denied, tasks::logs::Replies};
 use crate::{
@@ -132,8 +133,8 @@ impl Push {
         Ok(image)
     }
 
-    /// Lets the other managers copy the image. Returns the names of the managers that have it, and the reason for each manager that does
-    /// not.
+    /// Tells the other managers to copy the image. Returns the names of the managers that have it, and an error message for each of the
+    /// rest.
     async fn copy_to_managers(&self, image: &NewImage) -> Result<(Vec<String>, Vec<String>), Status> {
         let nodes = self.api.own_status().await?.nodes;
         let (here, others): (Vec<_>, Vec<_>) =

@@ -1,8 +1,8 @@
 //! Answers a request if this node is the leader, and otherwise forwards it to the leader.
 //!
 //! A manager that is not the leader forwards the request unchanged, together with the original caller's identity. The leader answers it, or
-//! says that it no longer leads. In that case, and when the leader cannot be reached, we look for the leader again until the request's time
-//! limit.
+//! says that it no longer leads. In that case, and when the leader cannot be reached, we look for the leader again until the request times
+//! out.
 
 use super::Api;
 use crate::{
@@ -179,8 +179,8 @@ fn may_be_repeated(request: &Wire) -> bool {
     }
 }
 
-/// Translates an error in which the leader refuses this node, not the request. That happens if this node was removed, is unknown or is no
-/// longer a manager. The original caller is not at fault, so the new error tells the caller to ask another node.
+/// Rewrites the error if the leader has rejected this node rather than the request. That happens if this node was removed, is unknown or is
+/// no longer a manager. The original caller is not at fault, so the new error tells the caller to ask another node.
 fn blame_this_node(status: Status) -> Status {
     if refusal::is_of_forwarding_node(&status) || matches!(refusal::code_of(&status), "removed" | "unauthenticated") {
         return refusal::refuse("not_a_manager", format!("this node may not forward requests any more: {}", status.message()));
@@ -208,6 +208,6 @@ mod tests {
     fn a_request_is_repeated_after_a_lost_answer_but_not_after_a_refusal() {
         assert!(may_succeed_at_another_node(&Status::unavailable("connection refused")));
         assert!(may_succeed_at_another_node(&refusal::refuse("elsewhere", "")), "the other node did not process the request");
-        assert!(!may_succeed_at_another_node(&refusal::refuse("unavailable", "no quorum")), "the replica has waited already");
+        assert!(!may_succeed_at_another_node(&refusal::refuse("unavailable", "no quorum")), "the replica has already waited");
     }
 }

@@ -20,7 +20,7 @@ const GUESSES_PER_SECOND: u32 = 10;
 const SOURCES_MAX: usize = 64;
 /// How many refusals may be delayed at once.
 const REFUSALS_MAX: usize = 16;
-/// A refusal is delayed by this time, plus a random part of up to the same length.
+/// A refusal is delayed by a random time between one and two times this value.
 pub const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Throttle {

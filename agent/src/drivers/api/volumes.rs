@@ -1,9 +1,9 @@
 //! Serves requests about the data of volumes: shows where the data is and how large it is, imports new data, and deletes the data of
 //! removed volumes. (The code calls a removed volume "given up". Its data is kept for some days.)
 //!
-//! A manager passes a request on to the node of the volume. For an import, the manager first creates a volume that no service can use yet.
-//! When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the import,
-//! the cluster deletes the partial data.
+//! A manager forwards a request to the node that holds the volume. For an import, the manager first creates a volume that no service can
+//! use yet. When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the
+//! import, the cluster deletes the partial data.
 
 pub use super::copies::Outputs;
 
@@ -53,7 +53,8 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let named = status.volumes.iter().chain(&status.given_up_volumes).find(|v| v.name == ask.name && v.number == ask.number);
             let volume = named.ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
             let (place, api) = (place_of(&status, &volume.node)?, api.clone());
-            // Counting the files can take longer than the time limit for the start of a reply. So the result follows in the stream.
+            // A reply must begin within a time limit, and counting the files can take longer. So return the stream at once, and send the
+            // result on it later.
             let look = on_node(api, place, ask, nothing());
             Ok(Box::pin(stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data))))))
         }
@@ -78,14 +79,14 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             spawner.0.spawn(work).detach();
             Ok(Box::pin(replies))
         }
-        other => Err(refuse("invalid", format!("`work` is `{other}`"))),
+        other => Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
     }
 }
 
 /// Serves a manager's request. The volume must be on this node.
 ///
 /// # Errors
-/// The process that runs tasks refuses, or does not answer.
+/// The runner refuses, or does not answer.
 pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<Outputs, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
@@ -105,7 +106,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
         let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), ..Default::default() };
         let done = on_node(api.clone(), (node, address), ask, nothing()).await;
         if let Err(why) = &done {
-            log::warn!("cannot delete the data of a volume that was given up, or its copies: {}", why.message());
+            log::warn!("cannot delete the data or the copies of a volume that was given up: {}", why.message());
         }
         api.replica.report(Input::VolumeDeleted { number, ok: done.is_ok() });
     };
@@ -171,7 +172,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
             LOOK => VolumeWork::Look,
             FILL => VolumeWork::Fill,
             DELETE => VolumeWork::Delete,
-            other => return Err(refuse("invalid", format!("`work` is `{other}`"))),
+            other => return Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
         };
         let broken =
             |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));

@@ -22,13 +22,13 @@ const FILES_MAX: usize = 20_000;
 
 pub struct BucketFiles {
     s3: S3,
-    /// The beginning of all keys of the repository, with a slash at its end.
+    /// The prefix of all the repository's keys. It ends with a slash.
     prefix: String,
     spool: PathBuf,
 }
 
 impl BucketFiles {
-    /// `spool`: a folder for files that wait for their upload.
+    /// `spool`: a folder for files that are waiting to be uploaded.
     ///
     /// # Errors
     /// The secret does not have the form `ACCESS_KEY_ID:SECRET_ACCESS_KEY`, or the path has no folder after the bucket.
@@ -40,7 +40,7 @@ impl BucketFiles {
         Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
     }
 
-    /// Deletes the repository. Keeps objects whose names are not valid file names of a repository.
+    /// Deletes the repository. Leaves an object alone if its name is not valid for a repository file.
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached.

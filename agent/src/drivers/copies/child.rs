@@ -1,8 +1,8 @@
 //! The hidden command `discod __copy`: backs up a volume into its repository, or restores a backup into a new volume.
 //!
 //! The repository is stored by the keeper, which is another node or an S3 bucket. Standard input is a socket over which this process reads
-//! and writes the repository's files. Descriptor 3 is a socket to the runner, which this process asks to pause the services that use the
-//! volume.
+//! and writes the repository's files. Descriptor 3 is a socket to the runner. This process uses it to ask the runner to pause the volume's
+//! services.
 
 use super::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};
 use crate::{
@@ -142,7 +142,7 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     Err(why)
 }
 
-/// Returns why a new repository is refused, and whether the reason is a lack of space. `room`: the keeper's free bytes.
+/// If a new repository must be refused, returns the reason and whether it is a lack of space. `room`: the keeper's free space in bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
     if data.bytes > room / 2 {
@@ -198,7 +198,7 @@ fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
         (_, false) => {
-            Err(io::Error::other("the services of the volume ran again before their data was copied: `backup.pause` allows a longer pause"))
+            Err(io::Error::other("the services of the volume resumed before their data was copied: `backup.pause` allows a longer pause"))
         }
     }
 }
@@ -220,7 +220,7 @@ impl Files {
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
         if self.must_give_way() {
-            return Err(io::Error::other("the size of the volume changes"));
+            return Err(io::Error::other("the volume is being resized"));
         }
         send(&mut self.stream, &FromChild::Ask(ask))
     }
@@ -253,7 +253,7 @@ impl Files {
 
 /// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
 fn check_length(length: u64, max: u64) -> io::Result<()> {
-    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sends too much")) } else { Ok(()) }
+    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sent too much data")) } else { Ok(()) }
 }
 
 impl Place for Files {

@@ -90,7 +90,7 @@ fn answer(files: &mut dyn Store, ask: FileAsk, asks: &Receiver<Vec<u8>>, answers
             let found = files.list(&folder)?;
             found.chunks(NAMES_MAX).try_for_each(|some| send(answers, &FileAnswer::Files(some.to_vec())))
         }
-        FileAsk::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("{name} must stay"))),
+        FileAsk::Delete(name) => Err(io::Error::new(ErrorKind::PermissionDenied, format!("deleting {name} is not allowed"))),
         FileAsk::Room => send(answers, &FileAnswer::Room(files.room()?)),
         FileAsk::Data(_) => Err(io::Error::new(ErrorKind::InvalidData, "data that belongs to no file")),
     }

@@ -6,9 +6,9 @@ use crate::model::{
 };
 use minicbor::{Decode, Encode};
 
-/// Bytes of a file in one message.
+/// The maximum number of file bytes in one message.
 pub const PIECE_BYTES: usize = 128 * 1024;
-/// Names of files in one message.
+/// The maximum number of file names in one message.
 pub const NAMES_MAX: usize = 1024;
 
 /// The first message to the copying process.
@@ -26,8 +26,8 @@ pub struct ChildOrder {
     /// Fill the volume from this snapshot. `None`: copy the volume.
     #[n(3)]
     pub fill_from: Option<String>,
-    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository, it must fit into half of the free disk
-    /// space of the node that stores the repository.
+    /// The copy is scheduled, not requested by a user. If it is the first copy in its repository, it may use at most half of the free disk
+    /// space on the node that stores the repository.
     #[n(4)]
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.

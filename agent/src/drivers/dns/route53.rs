@@ -2,7 +2,7 @@
 //!
 //! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the cluster's id and a digest of these addresses.
 //! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker,
-//! even if they have replaced records that the cluster had set.
+//! even if someone has put them in place of the cluster's own records.
 
 use crate::model::{
     codec,
@@ -17,7 +17,7 @@ use std::{
 
 /// How long resolvers may cache an address. So visitors may still be sent to a lost node for this long.
 const TTL_SECS: u32 = 30;
-/// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes some seconds.
+/// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes a few seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
 const LOOK_AGAIN: Duration = Duration::from_secs(2);
 const NO_ZONE: &str = "the AWS account has no public zone for it in Route 53";

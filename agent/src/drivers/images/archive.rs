@@ -1,7 +1,7 @@
 //! Reads an image from an archive into the store. The archive is from `docker save` or `podman save`, or it is an OCI layout.
 //!
-//! The list of contents is often the archive's last file. So each file is stored before its purpose is known. Files that no image needs are
-//! deleted later, together with unused images.
+//! The table of contents is often the archive's last file. So each file is stored before its purpose is known. Files that no image needs
+//! are deleted later, together with unused images.
 
 use super::{
     blobs::Store,
@@ -49,7 +49,7 @@ pub fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<D
             Manifest::Image { .. } => return Err("its index.json is not an index".into()),
         },
         (None, Some(list)) => contents.old_image(store, &list, wanted)?,
-        (None, None) => return Err("it is not an archive of an image; `docker save` or `podman save` makes one".into()),
+        (None, None) => return Err("it is not an image archive; `docker save` or `podman save` makes one".into()),
     };
     let record = store.learn(&digest)?;
     match record.layers.iter().find(|layer| !store.has(layer)) {

@@ -1,8 +1,8 @@
 //! The node's store of images: a folder with all blobs, named by their digests, and a small record for each image.
 //!
 //! `blobs/HEX` is complete and has this SHA-256. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this blob
-//! continues the file. `records/HEX` is the record of the image whose index or manifest has this digest. A record holds the parsed form of
-//! the image's JSON documents, so that the daemon need not parse JSON.
+//! appends to it. `records/HEX` is the record of the image whose index or manifest has this digest. A record holds the parsed form of the
+//! image's JSON documents, so that the daemon need not parse JSON.
 //!
 //! This module does not call fsync, so a power cut can damage the newest files. Readers detect the damage by checking the digest, and the
 //! file is fetched again.
@@ -32,7 +32,7 @@ use std::{
 const PART: &str = "part";
 /// Files that are younger than this are kept, even if nothing needs them.
 const NEW: Duration = Duration::from_secs(3_600);
-/// The size limit of a record, which contains the image's configuration and some digests.
+/// The size limit of a record. A record contains the image's configuration and some digests.
 const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + (IMAGE_LAYERS_MAX + 8) * 64) as u64;
 
 /// The folder with all images of this node.
@@ -80,7 +80,7 @@ impl Store {
         Ok(is_damaged)
     }
 
-    /// Checks that the disk has room for this many further bytes.
+    /// Checks that the disk has room for this many more bytes.
     ///
     /// # Errors
     /// There is not enough room. The error is a message for the user.
@@ -123,7 +123,7 @@ impl Store {
         stored.map(|()| blob)
     }
 
-    /// Begins or continues to store a blob. Waits while another process is storing the same blob. Returns `None` if the store already has
+    /// Starts or resumes storing a blob. Waits while another process is storing the same blob. Returns `None` if the store already has
     /// the complete blob.
     ///
     /// # Errors
@@ -134,7 +134,7 @@ impl Store {
         file.lock()?;
         if self.has(&blob) {
             // The blob is complete. If another process finished it while we waited for the lock, that process has renamed the `.part` file,
-            // and there is nothing to delete. Otherwise the call of `open` above has created an empty `.part` file.
+            // and there is nothing to delete. Otherwise the `open` call above has created an empty `.part` file.
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
@@ -197,7 +197,7 @@ impl Store {
             let entry = entry?;
             let digest = format!("sha256:{}", entry.file_name().to_string_lossy()).parse::<Digest>();
             if digest.is_err() && is_new(&entry) {
-                // Another process is still writing this record, and renames the file at the end.
+                // Another process is still writing this record, and will rename the file when it is done.
                 continue;
             }
             match digest.ok().filter(|digest| images.contains(digest) || is_new(&entry)).and_then(|digest| self.record(&digest)) {

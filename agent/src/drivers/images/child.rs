@@ -36,7 +36,7 @@ impl FetchChild {
         let (own_end, child_end) = UnixStream::pair()?;
         let mut socket = Async::new(own_end)?;
         let mut command = Command::new(program);
-        // The child keeps the environment, which may name a proxy.
+        // The child inherits the environment, which may name a proxy.
         command.arg0("discod").arg("__fetch").current_dir("/").stdin(input).stdout(Stdio::null());
         prepare_child(&mut command, ChildSetup { descriptor_3: Some(OwnedFd::from(child_end)), own_session: true });
         let child = helpers::unblock(move || command.spawn().map(|child| Running(Some(child)))).await?;

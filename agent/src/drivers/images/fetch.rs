@@ -56,7 +56,7 @@ pub fn main() -> ExitCode {
     let daemon = Arc::new(Daemon { socket: Mutex::new((socket, Instant::now())), done: AtomicU64::new(0), total: AtomicU64::new(0) });
     let report = Job::new(&order, daemon.clone()).and_then(|job| job.run(order.work));
     daemon.report(&report.unwrap_or_else(Report::Failed));
-    // The end of the process also ends the threads that still fetch other layers.
+    // Exiting also stops any threads that are still fetching other layers.
     ExitCode::SUCCESS
 }
 
@@ -71,7 +71,7 @@ fn end_with_the_daemon(socket: &UnixStream) -> io::Result<()> {
     thread::Builder::new().stack_size(STACK_BYTES).spawn(watch).map(drop)
 }
 
-/// The connection to the daemon, and how much is done.
+/// The connection to the daemon, and the progress so far.
 struct Daemon {
     /// The connection, and when the daemon was last told about progress.
     socket: Mutex<(UnixStream, Instant)>,

@@ -1,4 +1,4 @@
-//! The hidden command `discod __fill`: unpacks an archive (tar) that arrives on its standard input into a new volume.
+//! The hidden command `discod __fill`: reads a tar archive from standard input and unpacks it into a new volume.
 //!
 //! A second process with few privileges reads the archive, in the same way that image layers are unpacked. The files go into a temporary
 //! folder, which is renamed to the volume's path when all files are on the disk.

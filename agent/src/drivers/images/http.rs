@@ -1,7 +1,7 @@
 //! HTTP requests to registries, and to the servers that they redirect to.
 //!
-//! Registries often keep their blobs on separate storage servers and redirect to them. The storage servers refuse a request that has an
-//! `Authorization` header for the registry, so we drop that header when a redirect leads to another server.
+//! Registries often keep their blobs on separate storage servers and redirect to them. The storage servers reject requests that carry the
+//! registry's `Authorization` header, so we drop that header when a redirect leads to another server.
 
 use super::name::is_loopback;
 use std::{
@@ -85,7 +85,7 @@ impl Http {
         }
     }
 
-    /// Whether a server on this machine speaks HTTPS.
+    /// Whether `host`, a server on this machine, speaks HTTPS.
     ///
     /// # Errors
     /// It cannot be reached, or its certificate is not trusted.
@@ -118,7 +118,7 @@ impl Http {
             }
             url = next.to_string();
         }
-        Err(Failure::Permanent(format!("{:.200} redirects again and again", outgoing.url)))
+        Err(Failure::Permanent(format!("{:.200} redirects too many times", outgoing.url)))
     }
 
     fn private(&self) -> Option<&Agent> {
@@ -224,7 +224,7 @@ fn failure(host: &str, error: &ureq::Error) -> Failure {
         ));
     }
     if let Some(rustls::Error::InvalidMessage(_)) = tls_error(error) {
-        return Failure::Permanent(format!("{host} does not speak HTTPS; without it, a registry must be on the node itself"));
+        return Failure::Permanent(format!("{host} does not speak HTTPS; plain HTTP is allowed only for a registry on the node itself"));
     }
     match error {
         ureq::Error::Io(error) => Failure::temporary(format!("cannot reach {host}: {error}")),

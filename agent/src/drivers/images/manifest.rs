@@ -46,7 +46,7 @@ pub struct Choice {
     pub blob: Blob,
     /// `None` means that the image runs on every platform.
     pub platform: Option<Platform>,
-    /// The names of the image, from the program that wrote the archive.
+    /// The image's names, as recorded by the program that wrote the archive.
     pub names: Vec<String>,
 }
 
@@ -89,7 +89,7 @@ pub fn choose<'a>(choices: &'a [Choice], wanted: &Platform) -> Result<&'a Choice
     let fits = |choice: &&Choice| choice.platform.as_ref().is_none_or(|platform| platform.is_like(wanted));
     let is_basic = |choice: &&Choice| choice.platform.as_ref().is_none_or(Platform::is_basic);
     choices.iter().filter(fits).find(is_basic).or_else(|| choices.iter().find(fits)).ok_or_else(|| {
-        // Signatures and attestations of the build have the platform `unknown/unknown`.
+        // Signatures and build attestations have the platform `unknown/unknown`.
         let real = choices.iter().filter_map(|choice| choice.platform.as_ref()).filter(|platform| platform.os != "unknown");
         let mut others: Vec<String> = real.map(Platform::to_string).collect();
         others.dedup();
@@ -130,7 +130,7 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
         manifests: Option<Vec<Descriptor>>,
         config: Option<Descriptor>,
         layers: Option<Vec<Descriptor>>,
-        /// Only in manifests of Docker before version 1.10.
+        /// Present only in manifests written by Docker before version 1.10.
         fs_layers: Option<IgnoredAny>,
     }
     let document: Document = serde_json::from_slice(json).map_err(|error| format!("its manifest is malformed: {error}"))?;
@@ -147,12 +147,12 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
         }
         Document { manifests: None, config: Some(config), layers: Some(layers), .. } => {
             if layers.len() > IMAGE_LAYERS_MAX {
-                return Err(format!("it has {} layers, and a container can have {IMAGE_LAYERS_MAX}", layers.len()));
+                return Err(format!("it has {} layers, but a container can have at most {IMAGE_LAYERS_MAX}", layers.len()));
             }
             let layers = layers.iter().map(Descriptor::blob).collect::<Result<_, String>>()?;
             Ok(Manifest::Image { config: config.blob()?, layers })
         }
-        _ => Err("its manifest is neither that of an image nor an index".into()),
+        _ => Err("its manifest is neither an image manifest nor an index".into()),
     }
 }
 
@@ -211,7 +211,7 @@ pub fn parse_config(json: &[u8], layers: usize, wanted: &Platform) -> Result<Ima
     };
     match codec::encode(&config).len() {
         0..=IMAGE_CONFIG_BYTES_MAX => Ok(config),
-        bytes => Err(format!("its environment, command and volumes have {bytes} bytes, and at most {IMAGE_CONFIG_BYTES_MAX} are possible")),
+        bytes => Err(format!("its environment, command and volumes have {bytes} bytes, but at most {IMAGE_CONFIG_BYTES_MAX} are allowed")),
     }
 }
 
@@ -236,9 +236,9 @@ mod tests {
         );
         let Ok(Manifest::Index(choices)) = parse(index.as_bytes()) else { panic!("the manifest is an index") };
         let platform = |architecture: &str| Platform { os: "linux".into(), architecture: architecture.into(), variant: None };
-        assert_eq!(choose(&choices, &platform("amd64")).map(|choice| choice.blob), Ok(second), "it runs on every processor");
+        assert_eq!(choose(&choices, &platform("amd64")).map(|choice| choice.blob), Ok(second), "the basic variant should win");
         assert_eq!(choose(&choices, &platform("arm64")).map(|choice| choice.blob), Ok(third));
-        assert_eq!(choose(&choices[..1], &platform("amd64")).map(|choice| choice.blob), Ok(first), "there is no better one");
+        assert_eq!(choose(&choices[..1], &platform("amd64")).map(|choice| choice.blob), Ok(first), "v3 is the only choice");
         let why = choose(&choices, &platform("riscv64")).expect_err("no image fits this platform");
         assert_eq!(why, "no image for linux/riscv64; there are linux/amd64/v3, linux/amd64, linux/arm64");
     }
@@ -253,7 +253,7 @@ mod tests {
             (r#"{"schemaVersion":1,"fsLayers":[]}"#.to_owned(), "schema 1"),
             (format!(r#"{{"manifests":[],"config":{{{one}}},"layers":[]}}"#), "neither"),
             (format!(r#"{{"config":{{{one}}},"layers":[{many}]}}"#), "128 layers"),
-            (r#"{"config":{"digest":"sha512:00","size":1},"layers":[]}"#.to_owned(), "no SHA-256 digest"),
+            (r#"{"config":{"digest":"sha512:00","size":1},"layers":[]}"#.to_owned(), "not a SHA-256 digest"),
             (format!(r#"{{"config":{{{one}}},"layers":[{{{}}}]}}"#, blob(1, u64::MAX).1), "too much"),
         ];
         for (json, words) in table {
@@ -277,7 +277,7 @@ mod tests {
             assert!(why.contains(words), "{why}");
         }
         let settings = r#"{"User":"app","Env":["A=1"],"Entrypoint":null,"Cmd":["run"],"WorkingDir":"/x","Volumes":{"/data":{}},"StopSignal":"SIGINT","Healthcheck":{"Test":["CMD","up"]}}"#;
-        let read = parse_config(config(settings, 1).as_bytes(), 1, &here).expect("it is whole");
+        let read = parse_config(config(settings, 1).as_bytes(), 1, &here).expect("the configuration is valid");
         let texts = [&read.user, &read.env[0], &read.command[0], &read.cwd, &read.volumes[0], &read.stop_signal];
         assert_eq!(texts, ["app", "A=1", "run", "/x", "/data", "SIGINT"]);
         assert!(read.health.is_some());

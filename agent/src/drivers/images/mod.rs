@@ -1,8 +1,8 @@
 //! Fetches container images into this node's store, and passes their layers to the runner, which unpacks them. An image can come from
 //! another node, from a registry or from an archive.
 //!
-//! The daemon only coordinates this. Short-lived child processes do the work that needs much memory or parses untrusted data: `fetch` talks
-//! to registries, and `unpack` reads archives and writes their files.
+//! The daemon only coordinates this. Short-lived child processes do the work that needs a lot of memory or parses untrusted data: `fetch`
+//! talks to registries, and `unpack` reads archives and writes their files.
 
 mod archive;
 mod blobs;
@@ -71,7 +71,7 @@ use std::{
     time::Duration,
 };
 
-/// How long to try again while a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
+/// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
 const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
 /// How often to report progress to a caller that waits for another caller's download.
@@ -86,7 +86,7 @@ pub struct Setting {
     pub program: PathBuf,
     /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
     pub authorities: Option<PathBuf>,
-    /// How long to try again while a registry does not answer. If `None`, `FETCH_PATIENCE` or `RESOLVE_PATIENCE` applies.
+    /// How long to keep retrying if a registry does not answer. If `None`, `FETCH_PATIENCE` or `RESOLVE_PATIENCE` applies.
     pub patience: Option<Duration>,
 }
 
@@ -94,13 +94,13 @@ pub struct Setting {
 pub struct Images {
     setting: Setting,
     store: Store,
-    /// Images that callers wait for.
+    /// Transfers in progress, by image.
     transfers: Mutex<BTreeMap<Digest, Weak<Transfer>>>,
     places: Semaphore,
     /// The other nodes, from which this node can copy images. `None` if there are no other nodes.
     neighbours: Option<Neighbours>,
     pushed: Pushed,
-    /// Locked while an image arrives as an archive.
+    /// Locked while an image is being imported from an archive.
     importing: AsyncMutex<()>,
 }
 
@@ -145,7 +145,7 @@ impl Images {
         }
     }
 
-    /// Gets an image from another node or from its registry, unless this node has it. Continues where an earlier call has stopped. To
+    /// Gets an image from another node or from its registry, unless this node has it. Resumes where an earlier call left off. To
     /// cancel it, drop the future. `progress` is called with the percentage that is done.
     pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
@@ -162,7 +162,7 @@ impl Images {
                 };
                 if !self.copy_from_any(image, digest, &progress).await? {
                     if owner(&image.name).is_some() {
-                        return Err(format!("no node that answers has {}; `disco apply` sends it again", image.name));
+                        return Err(format!("no reachable node has {}; `disco apply` sends it again", image.name));
                     }
                     self.child(FETCH_PATIENCE, work, progress).await?;
                 }
@@ -204,8 +204,8 @@ impl Images {
         helpers::unblock(move || store.complete(&digest)).await
     }
 
-    /// Deletes unused files. Keeps what these images and the pushed images need, and everything that arrived within the last hour. If the
-    /// runner's socket is given, deletes unpacked layers too.
+    /// Deletes unused files. Keeps the files needed by `images` or by pushed images, and everything that arrived within the last hour. If
+    /// the runner's socket is given, deletes unpacked layers too.
     ///
     /// # Errors
     /// Some files cannot be deleted.

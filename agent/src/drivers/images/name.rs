@@ -9,7 +9,7 @@ use std::{fmt, net::Ipv4Addr, str::FromStr};
 const HUB: &str = "docker.io";
 /// The folder on Docker Hub for the images that Docker itself maintains.
 const HUB_FOLDER: &str = "library/";
-/// Maximum length of a name without tag and digest, and of a tag (OCI distribution specification, "Pulling manifests").
+/// The maximum lengths of a name (excluding its tag and digest) and of a tag (OCI distribution specification, "Pulling manifests").
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
 
@@ -52,7 +52,7 @@ impl FromStr for ImageName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ImageName, String> {
-        let invalid = |why: &str| format!("`{:.300}` is not a name of an image: {why}", text.escape_debug());
+        let invalid = |why: &str| format!("`{:.300}` is not a valid image name: {why}", text.escape_debug());
         if let Some((scheme, rest)) = text.split_once("://") {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
@@ -155,7 +155,7 @@ mod tests {
             assert_eq!(name.to_string(), shown);
         }
         let name: ImageName = format!("r.lan:80/app:1@{digest}").parse().expect("a tag and a digest");
-        assert_eq!((name.reference(), name.tag.as_deref()), (digest.clone(), Some("1")), "the digest counts");
+        assert_eq!((name.reference(), name.tag.as_deref()), (digest.clone(), Some("1")), "the digest should override the tag");
         let name: ImageName = format!("app@{digest}").parse().expect("a valid name");
         assert_eq!((name.tag.as_deref(), name.to_string()), (None, format!("app@{digest}")));
         assert_eq!("nginx".parse::<ImageName>().expect("a valid name").host(), "registry-1.docker.io");
@@ -169,7 +169,7 @@ mod tests {
             ("https://ghcr.io/a/b", "leave out `https://`"),
             ("nginx:", "is not a tag"),
             ("nginx:-1", "is not a tag"),
-            ("nginx@sha256:12", "is no SHA-256 digest"),
+            ("nginx@sha256:12", "is not a SHA-256 digest"),
             ("a//b", "expected something like"),
             ("../etc/passwd", "is not a host"),
             ("a/../b", "expected something like"),

@@ -1,4 +1,4 @@
-//! Gets images from other nodes of the cluster, which this node tries before it asks a registry.
+//! Gets images from other nodes of the cluster. A node tries this before it asks a registry.
 //!
 //! Another node may send wrong documents (index, manifest, configuration) for an image. So this node checks their digests, and its child
 //! `discod __fetch` reads the documents to find out which layers the image has.
@@ -50,7 +50,7 @@ impl Neighbours {
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
-    /// Asks all these nodes at the same time. Returns the first node that can provide the image, and the image's documents.
+    /// Asks all these nodes at the same time. Returns the first node that can provide the image, together with the image's documents.
     pub async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
@@ -85,7 +85,7 @@ impl Images {
     /// Copies an image from another node. Returns `false` if no other node provides the image. The caller must then ask a registry.
     ///
     /// # Errors
-    /// A user pushed the image, so no registry has it, and no node can provide it now.
+    /// No node can provide the image now, and no registry has it because it was pushed by a user.
     pub(super) async fn copy_from_any(&self, image: &Image, digest: Digest, progress: &impl Fn(u8)) -> Result<bool, String> {
         let Some(neighbours) = &self.neighbours else { return Ok(false) };
         let (since, mut failed, mut last) = (Instant::now(), BTreeSet::new(), None);
@@ -109,7 +109,7 @@ impl Images {
             }
             if since.elapsed() > PATIENCE {
                 let name = &image.name;
-                let why = last.unwrap_or_else(|| "no manager that answers has it".into());
+                let why = last.unwrap_or_else(|| "no reachable manager has it".into());
                 let again = if owner(name).is_some() { "disco apply".into() } else { format!("disco image push {name}") };
                 return Err(format!("cannot get the pushed image `{name}` from another node: {why}; `{again}` sends it again"));
             }

@@ -12,7 +12,7 @@ use std::{
     io::{self, ErrorKind, Read, Write},
 };
 
-/// A user of a registry.
+/// The credentials for a registry.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Login {
     #[n(0)]
@@ -46,7 +46,7 @@ pub struct Order {
     /// A PEM file with the certificates of additional authorities. If `None`, the certificates installed on this machine are used.
     #[n(1)]
     pub authorities: Option<String>,
-    /// How long the child retries after a network failure, in milliseconds. The time starts again whenever a download makes progress.
+    /// How long the child retries after a network failure, in milliseconds. The timer is reset whenever a download makes progress.
     #[n(2)]
     pub patience_ms: u64,
     #[n(3)]
@@ -89,7 +89,7 @@ pub enum Work {
         #[n(3)]
         missing: Vec<Digest>,
     },
-    /// Take an image from an archive on the standard input. The answer is `Resolved`.
+    /// Import an image from an archive on standard input. The answer is `Resolved`.
     #[n(3)]
     Import {
         /// Selects the image if the archive contains several.

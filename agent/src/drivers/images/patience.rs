@@ -1,4 +1,4 @@
-//! How long to try again when the network fails.
+//! Decides how long to keep retrying when the network fails.
 //!
 //! The time limit starts at the first failure, and is reset whenever the download makes progress. So a large layer eventually arrives even
 //! if the connection breaks repeatedly.
@@ -26,7 +26,7 @@ impl Patience {
     /// How long to wait before the next try.
     ///
     /// # Errors
-    /// A further try is useless. The error is the reason for the last failure.
+    /// There is no point in trying again. The error is the reason for the last failure.
     pub fn next_wait(&mut self, failure: Failure, progress: u64) -> Result<Duration, String> {
         let (why, wanted) = match failure {
             Failure::Permanent(why) => return Err(why),
@@ -53,8 +53,8 @@ mod tests {
         let passing = |wait| Failure::Temporary { why: "cut off".into(), wait };
         let waits: Vec<_> = [1, 2, 2, 2, 3].map(|progress| patience.next_wait(passing(None), progress).map(|wait| wait.as_millis())).into();
         assert_eq!(waits, [Ok(200), Ok(200), Ok(400), Ok(800), Ok(200)]);
-        assert_eq!(patience.next_wait(passing(Some(Duration::from_secs(9))), 3), Ok(Duration::from_secs(9)), "the server has asked for it");
-        assert_eq!(patience.next_wait(passing(Some(most * 2)), 3), Err("cut off".into()), "that is too long");
+        assert_eq!(patience.next_wait(passing(Some(Duration::from_secs(9))), 3), Ok(Duration::from_secs(9)), "the server asked for 9 s");
+        assert_eq!(patience.next_wait(passing(Some(most * 2)), 3), Err("cut off".into()), "the requested wait exceeds the time limit");
         assert_eq!(patience.next_wait(Failure::Permanent("gone".into()), 4), Err("gone".into()));
     }
 }

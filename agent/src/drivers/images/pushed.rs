@@ -1,4 +1,4 @@
-//! Images that users have uploaded (pushed) to the cluster. Every manager copies all of them, so that the loss of one node loses no image.
+//! Images that users have uploaded (pushed) to the cluster. Every manager copies all of them, so that no image is lost if one node fails.
 
 use super::{Images, Transfer, manifest::Blob};
 use crate::model::{container::Image, digest::Digest};
@@ -35,8 +35,8 @@ impl Images {
         Ok(NewImage { digest, bytes: files.iter().map(|file| file.bytes).sum(), _transfer: transfer })
     }
 
-    /// Returns all files of an image, or `None` if this node lacks any of them. The list has first the documents that describe it, then its
-    /// layers.
+    /// Returns all files of an image, or `None` if this node lacks any of them. The documents that describe the image come first, followed
+    /// by its layers.
     async fn files(&self, digest: Digest) -> Option<Vec<Blob>> {
         self.complete(digest).await.map(|known| known.documents.into_iter().chain(known.layers).collect())
     }

@@ -4,7 +4,7 @@ use super::manifest::{Blob, Manifest, Platform, choose, parse, parse_config};
 use crate::model::{container::ImageConfig, digest::Digest};
 use minicbor::{Decode, Encode};
 
-/// An index may name another index instead of a manifest. This is the longest chain, including the manifest at its end.
+/// An index may name another index instead of a manifest. This is the maximum length of such a chain, including the manifest at its end.
 const MANIFESTS_MAX: usize = 3;
 
 /// The record of an image.
@@ -50,7 +50,7 @@ impl ImageRecord {
                 }
             }
         }
-        Err("its indexes contain each other".into())
+        Err("its indexes are nested too deeply".into())
     }
 
     /// If a layer occurs several times, keeps only its topmost occurrence, because overlayfs refuses to use a folder twice. (Builders often

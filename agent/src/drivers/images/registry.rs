@@ -29,7 +29,7 @@ const TOKEN_BYTES_MAX: u64 = 256 * 1024;
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
 const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
-/// One image's repository.
+/// A client for one image's repository in a registry.
 pub struct Registry {
     http: Http,
     name: ImageName,
@@ -96,7 +96,7 @@ impl Registry {
         let left_out = match (response.status().as_u16(), begins) {
             (206, Some(begins)) if begins == from => from,
             (206, _) => {
-                return Err(Failure::temporary(format!("{} sends another part of a blob than it was asked for", self.name.registry)));
+                return Err(Failure::temporary(format!("{} sent the wrong part of a blob", self.name.registry)));
             }
             _ => 0,
         };
@@ -111,7 +111,7 @@ impl Registry {
             let mut response = self.http.send(&Outgoing { method, url: &url, accept, authorization: authorization.as_deref(), from })?;
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after some minutes. So the first 401 may only mean that we need a new token.
+                // Tokens expire after a few minutes. So the first 401 may only mean that we need a new token.
                 401 if !has_logged_in => {
                     has_logged_in = true;
                     let new = self.log_in(response.headers())?;
@@ -148,14 +148,14 @@ impl Registry {
         }
         let json = read(&mut response, TOKEN_BYTES_MAX).map_err(Failure::temporary)?;
         let answer = serde_json::from_slice::<Answer>(&json).ok().and_then(|answer| answer.token.or(answer.access_token));
-        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| Failure::Permanent(format!("{} gives no token", self.name.registry)))
+        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| Failure::Permanent(format!("{} sent no token", self.name.registry)))
     }
 
     fn needs_login(&self) -> Failure {
         let ImageName { registry, .. } = &self.name;
         Failure::Permanent(match &self.login {
             Some(login) => format!("login refused: {registry} does not let `{}` read {}", login.user, self.name),
-            // Without a login, registries do not say which private images exist.
+            // Registries do not tell anonymous clients which private images exist.
             None => format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \
                  stores a login",
@@ -174,7 +174,7 @@ impl Registry {
                 _ => format!("no such image: {registry} has no {name}"),
             }),
             429 => Failure::Temporary {
-                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login, which may fetch more"),
+                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to raise it"),
                 wait,
             },
             408 | 500..=599 => Failure::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },

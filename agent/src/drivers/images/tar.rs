@@ -15,7 +15,7 @@ pub enum Kind {
     File,
     Folder,
     Symlink,
-    /// Another name for a file that the archive has already.
+    /// Another name for a file that occurs earlier in the archive.
     HardLink,
     Fifo,
     Device,
@@ -26,7 +26,7 @@ pub enum Kind {
 pub struct Entry {
     pub path: Vec<u8>,
     pub kind: Kind,
-    /// Where a link leads to.
+    /// The target of a link.
     pub link: Vec<u8>,
     pub mode: u32,
     pub uid: u32,
@@ -48,7 +48,7 @@ pub struct Tar<R> {
 }
 
 fn bad(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("not a tar archive that can be read: {why}"))
+    io::Error::new(ErrorKind::InvalidData, format!("not a readable tar archive: {why}"))
 }
 
 impl<R: Read> Tar<R> {
@@ -222,7 +222,7 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
         records = &records[length..];
         let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
         let (key, value) = (&record[..equals], &record[equals + 1..]);
-        // Times have a fraction, which we do not keep.
+        // Timestamps may have a fractional part, which we discard.
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse::<i64>().ok()).ok_or_else(malformed);
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));
         match key {
@@ -273,7 +273,7 @@ mod tests {
         let mut posix = header("name", b'0', 0);
         posix[257..263].copy_from_slice(b"ustar\0");
         posix[345..351].copy_from_slice(b"folder");
-        // 2^33, which has too many octal digits for most writers.
+        // The size is 2^33 in base 256, because that has too many octal digits for most tar programs.
         posix[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]);
         sign(&mut posix);
         let mut long = [header("././@LongLink", b'L', 200), [b'n'; 199].to_vec(), vec![0; 313]].concat();

@@ -3,10 +3,9 @@
 //! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`, absolute links
 //! and chains of links cannot lead out of the folder, even if the links change during the unpacking.
 //!
-//! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named `.wh..wh..opq` hides everything that the
-//! lower layers have in its folder. (See "Whiteouts" in the OCI image specification.) Overlayfs expects another form, so this module
-//! converts them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the
-//! folder.
+//! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named `.wh..wh..opq` hides the contents of its
+//! folder in all lower layers. (See "Whiteouts" in the OCI image specification.) Overlayfs expects another form, so this module converts
+//! them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the folder.
 
 use super::tar::{Entry, Kind, Tar};
 use crate::model::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
@@ -37,7 +36,7 @@ pub type Report<'a> = &'a mut dyn FnMut(Mark) -> io::Result<()>;
 /// What must be done with a folder of the layer. The bytes are its path.
 #[derive(Clone, Debug, PartialEq, Eq, minicbor::Encode, minicbor::Decode)]
 pub enum Mark {
-    /// The folder must hide everything that the lower layers have in the folder with the same path.
+    /// The folder must hide the contents of the same folder in the lower layers.
     #[n(0)]
     Opaque(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
     /// The archive has files in this folder, but no entry for the folder itself. So the folder's owner and mode must be copied from a lower
@@ -49,15 +48,16 @@ pub enum Mark {
 /// The folder of one layer.
 pub struct Tree<'a> {
     root: OwnedFd,
-    /// Whether files get the owners that the archive names. Only root can do this; otherwise they belong to this process's user.
+    /// Whether to give files the owners recorded in the archive. Only root can do this; otherwise the files belong to this process's user.
     owners: bool,
-    /// `true` for a layer and `false` for a volume. Only in a layer do some names and attributes have a special meaning for overlayfs.
+    /// `true` for a layer and `false` for a volume. In a layer, unlike in a volume, some names and attributes have a special meaning for
+    /// overlayfs.
     is_layer: bool,
     report: Report<'a>,
     /// Caches the folder of the previous entry, because consecutive entries are usually in the same folder.
     last: Option<(Vec<u8>, OwnedFd)>,
     /// The final mode and time of each folder. They are set last, because this process must be able to write into the folder, and each new
-    /// file changes the folder's time. `None`: the archive has had no entry for the folder yet.
+    /// file changes the folder's time. `None`: the archive's entry for the folder has not been seen yet.
     folders: BTreeMap<Vec<u8>, Option<(u32, i64)>>,
 }
 
@@ -154,7 +154,7 @@ impl<'a> Tree<'a> {
         }
         match former {
             None => {}
-            Some(FileType::Directory) => return Err(invalid("it is a folder and something else in the same layer")),
+            Some(FileType::Directory) => return Err(invalid("the same layer already has a folder with this name")),
             Some(_) => {
                 fs::unlinkat(&parent, *name, AtFlags::empty())?;
                 self.last = None;
@@ -233,7 +233,7 @@ impl<'a> Tree<'a> {
         fs::fchmod(file, Mode::from_raw_mode(mode))?;
         for (name, value) in entry.xattrs.iter().filter(|(name, _)| is_allowed(name, self.is_layer)) {
             match fs::fsetxattr(file, name.as_slice(), value, XattrFlags::empty()) {
-                // The file system has no such attributes, or only root may set this one.
+                // The file system does not support extended attributes, or only root may set this one.
                 Err(Errno::OPNOTSUPP | Errno::PERM) => {}
                 set => set?,
             }
@@ -268,7 +268,7 @@ fn is_allowed(attribute: &[u8], is_layer: bool) -> bool {
 fn parts(path: &[u8]) -> io::Result<Vec<&[u8]>> {
     let parts: Vec<&[u8]> = path.split(|byte| *byte == b'/').filter(|part| !part.is_empty() && *part != b".").collect();
     match parts.len() > LAYER_DEPTH_MAX {
-        true => Err(invalid("too many folders contain each other")),
+        true => Err(invalid("its folders are nested too deeply")),
         false if parts.contains(&&b".."[..]) => Err(invalid("its name has `..`")),
         false => Ok(parts),
     }
@@ -282,7 +282,7 @@ fn kind_at(folder: &OwnedFd, name: &[u8]) -> io::Result<Option<FileType>> {
     }
 }
 
-/// Copies `size` bytes. Pieces of zeros become holes, so a large file of zeros takes almost no disk space.
+/// Copies `size` bytes. All-zero pieces become holes, so a large file of zeros takes almost no disk space.
 fn copy(from: &mut impl Read, file: &mut File, size: u64, buffer: &mut [u8]) -> io::Result<()> {
     let mut left = size;
     while left > 0 {

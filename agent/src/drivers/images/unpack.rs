@@ -46,7 +46,7 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The memory limit of the process that reads the archive. Unpacking zstd needs the most.
+/// The memory limit of the process that reads the archive. Of all formats, zstd needs the most memory.
 const MEMORY_BYTES_MAX: u64 = 192 * 1024 * 1024;
 /// The free disk space is checked each time that this many bytes have been unpacked.
 const CHECK_DISK_EVERY: u64 = 16 * 1024 * 1024;
@@ -88,7 +88,7 @@ pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if let Some(unsynced) = unsynced
         && let Err(error) = unsynced.sync()
     {
-        eprintln!("disco: cannot wait until a layer is on the disk: {error}");
+        eprintln!("disco: cannot sync a layer to the disk: {error}");
     }
     if sent.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
@@ -123,7 +123,7 @@ impl Layer {
         let room = room::left(&unfinished.folder)?;
         if too_little.was(room) {
             layers::delete(&unfinished.path)?;
-            let why = format!("it needs more than the {} MiB that images may still take of this node's disk", room >> 20);
+            let why = format!("it needs more than the {} MiB that are left for images on this node's disk", room >> 20);
             return Err(io::Error::new(ErrorKind::StorageFull, why));
         }
         let (messages, sender) = io::pipe()?;
@@ -320,7 +320,7 @@ impl Read for Exactly<'_> {
     }
 }
 
-/// Limits the unpacked bytes of an archive, because a small archive can unpack to very many bytes.
+/// Limits the unpacked size of an archive, because a small archive can expand to a huge amount of data.
 pub(super) struct Limited<R> {
     from: R,
     bytes: u64,

@@ -35,10 +35,10 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 const ALIVE: Duration = Duration::from_secs(60);
 const WINDOW_BYTES: u32 = 64 * 1024;
 
-/// The settings for visitors' TLS. Older browsers and programs need TLS 1.2.
+/// The TLS settings for visitors' connections. Older browsers and programs need TLS 1.2.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system's random number generator has failed.
 pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS12, &TLS13])
@@ -123,7 +123,7 @@ async fn serve_http2(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
     }
 }
 
-/// Waits until the connection ends or is asked to close to make room for other connections. Returns `true` in the second case.
+/// Waits until the connection ends, or until it is asked to close in order to make room for others. Returns `true` in the second case.
 async fn must_leave(ended: impl Future<Output = ()>, leave: &Receiver<()>) -> bool {
     let ended = async {
         ended.await;

@@ -35,7 +35,7 @@ use std::{
 const AGAIN: Duration = Duration::from_millis(500);
 /// The wait before the daemon tries again to reach the process `discod links`, which may still be starting.
 const LINKS_AGAIN: Duration = Duration::from_millis(100);
-/// The wait before the next try to open a port that another program uses.
+/// How long to wait before trying again to open a port that is in use by another program.
 const PORT_AGAIN: Duration = Duration::from_secs(5);
 
 /// The addresses at which the node serves public names, or the problem that prevents it from serving them.
@@ -83,7 +83,7 @@ impl Ingress {
         lock(&self.facts).clone()
     }
 
-    /// Returns recent requests of visitors, which the process keeps in memory. The batch is empty if the process does not run, or runs an
+    /// Returns recent visitor requests, which the process keeps in memory. The batch is empty if the process is not running, or is from an
     /// older release.
     pub async fn requests(&self, wanted: Wanted) -> Batch {
         self.ask(Message::Requests(wanted)).await.unwrap_or_default()

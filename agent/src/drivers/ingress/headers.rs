@@ -47,8 +47,8 @@ impl Host {
     }
 }
 
-/// Whether another program could disagree with this process about where the request ends. Attackers use this to smuggle requests (RFC 9112,
-/// 6.1 and 11.2).
+/// Whether another program could disagree with this process about where the request ends. Attackers exploit such disagreements to smuggle
+/// requests (RFC 9112, 6.1 and 11.2).
 pub fn has_two_lengths(parts: &Parts) -> bool {
     let has = |name| parts.headers.contains_key(name);
     has(TRANSFER_ENCODING) && (has(CONTENT_LENGTH) || parts.version != Version::HTTP_11)

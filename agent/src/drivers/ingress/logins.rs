@@ -53,7 +53,8 @@ impl Logins {
     }
 }
 
-/// Compares the digests of all lines, even after a match, so that the timing reveals nothing about a password.
+/// Whether `shown` matches a line of `known`. Compares digests, and keeps going after a match, so that the timing reveals nothing about a
+/// password.
 fn is_known(shown: &[u8], known: &SecretValue) -> bool {
     let encoded = shown.split_at_checked(6).filter(|(scheme, _)| scheme.eq_ignore_ascii_case(b"basic ")).map(|(_, rest)| rest.trim_ascii());
     let Some(login) = encoded.and_then(|encoded| STANDARD.decode(encoded).ok()) else { return false };
@@ -84,7 +85,7 @@ mod tests {
             assert_eq!(check("10.0.0.1", wrong), Verdict::Ask, "{wrong}");
         }
         assert_eq!(check("10.0.0.1", "anna:one"), Verdict::TooManyTries);
-        assert_eq!(check("10.0.0.2", "anna:one"), Verdict::Welcome, "others may still come in");
+        assert_eq!(check("10.0.0.2", "anna:one"), Verdict::Welcome, "other addresses should not be blocked");
         let nobody = SecretValue::new(Vec::new());
         assert_eq!(logins.check("10.0.0.3".parse().expect("an address"), Some(b"Basic "), &nobody), Verdict::Ask);
     }

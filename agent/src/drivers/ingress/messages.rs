@@ -21,7 +21,7 @@ pub enum Message {
     /// Asks which sockets the process already has. The answer is [`Seen`].
     #[n(3)]
     Look,
-    /// Asks for requests of visitors. The process answers with a [`super::Batch`] and closes the connection.
+    /// Asks for the recent visitor requests. The process answers with a [`super::Batch`] and closes the connection.
     #[n(4)]
     Requests(#[n(0)] Wanted),
     /// Asks how many requests there were. The process answers with a list of [`super::Count`] and closes the connection.

@@ -1,5 +1,5 @@
-//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `model/ingress.rs` has the table that says
-//! which names there are.
+//! Serves the public names of the cluster's services: HTTP and HTTPS for visitors from outside. `model/ingress.rs` defines the table of
+//! these names.
 //!
 //! A separate process, `discod ingress`, does this work. The process runs as long as the node serves public names. If the node runs as
 //! root, the process runs as a dedicated Unix user. It needs no files and no privileges, because the daemon sends it the table (including

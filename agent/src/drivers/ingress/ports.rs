@@ -1,4 +1,4 @@
-//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the right to open them.
+//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
 
 use crate::drivers::{
     links::{self, Place},

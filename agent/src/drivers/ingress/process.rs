@@ -33,7 +33,7 @@ use std::{
 /// How often to check whether this process is still needed, and to close unused connections.
 const LOOK: Duration = Duration::from_secs(2);
 const LOOK_WHEN_QUIET: Duration = Duration::from_secs(5);
-/// The process exits if the daemon has not sent a routing table within this time after the start.
+/// The process exits if the daemon has not sent a routing table within this time after startup.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 /// The memory limit of this process. If a flood of visitors needs more memory, only this process fails, instead of the whole node. The
 /// threads' stacks count against the limit with their full size, although they are mostly unused.
@@ -55,9 +55,9 @@ impl Prepared {
     /// # Errors
     /// The process was started in another way, or cannot give up these rights.
     pub fn take() -> io::Result<Prepared> {
-        let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("the daemon starts this process"))?;
+        let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
         let life = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-        // Set the score before changing the user, because afterwards only root may write the score.
+        // Set the OOM score before changing the user, because afterwards only root may write the score.
         if let Err(error) = syscall::set_oom_score(OOM_SCORE) {
             eprintln!("warning: the kernel may end other processes before this one if memory runs out: {error}");
         }
@@ -72,7 +72,7 @@ impl Prepared {
         Ok(Prepared { listener: socket.into(), life })
     }
 
-    /// Runs until the node serves no public names.
+    /// Runs until the node no longer serves any public names.
     ///
     /// # Errors
     /// The socket fails.

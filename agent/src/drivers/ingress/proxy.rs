@@ -27,7 +27,7 @@ use std::{convert::Infallible, sync::Arc};
 const CHALLENGE: &str = "/.well-known/acme-challenge/";
 const TOKEN_BYTES_MAX: usize = 128;
 
-/// What is known about a connection before its first request.
+/// The context that all requests on one connection share.
 #[derive(Clone)]
 pub struct Front {
     pub shared: Arc<Shared>,
@@ -188,7 +188,7 @@ fn leads_up(path: &str) -> bool {
 fn explain(failure: &Failure) -> Refusal {
     match failure {
         Failure::NoTask => {
-            let mut refusal = refuse(StatusCode::SERVICE_UNAVAILABLE, "the service does not run now");
+            let mut refusal = refuse(StatusCode::SERVICE_UNAVAILABLE, "the service is not running");
             refusal.headers_mut().insert(RETRY_AFTER, HeaderValue::from_static("2"));
             refusal
         }

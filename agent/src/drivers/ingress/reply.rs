@@ -9,7 +9,7 @@ use std::{
     task::{Context, Poll},
 };
 
-/// What a visitor gets.
+/// The response body that is sent to a visitor.
 pub enum Reply {
     /// A task's response. When the body has been sent, the connection to the task can be reused for another request.
     Answer { body: Incoming, held: Option<(Lease, Request)> },

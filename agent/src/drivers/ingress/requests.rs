@@ -102,8 +102,8 @@ struct Known {
 }
 
 struct OfService {
-    /// The first request gets the number `begin + 1`. `begin` is higher than any number that the service's requests had before, either in
-    /// an earlier run of this process or in an earlier period in which the service was public.
+    /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that were used for this service before, whether in
+    /// an earlier run of this process or the last time that the service was public.
     begin: u64,
     requests: u64,
     errors: u64,

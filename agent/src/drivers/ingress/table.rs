@@ -1,5 +1,5 @@
-//! The process's routes and certificates, indexed for looking up requests. A new table replaces the old one at once, and open connections
-//! stay open.
+//! The process's routes and certificates, indexed for looking up requests. A new table takes effect immediately, without closing any
+//! connections.
 
 use crate::model::{
     ingress::{IngressTable, Route, ServedCertificate},
@@ -33,14 +33,14 @@ pub struct Table {
     pub thumbprint: String,
 }
 
-/// In which way a request names the host.
+/// How a request refers to the host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Called {
-    /// Its public name.
+    /// By its public name.
     Name,
-    /// An address of the node.
+    /// By an address of the node.
     Address,
-    /// The name with `.localhost`.
+    /// By its public name with `.localhost` appended.
     Local,
 }
 

@@ -38,7 +38,7 @@ const PATIENCE: Duration = Duration::from_secs(5);
 const AGAIN: Duration = Duration::from_millis(100);
 const TRIES: usize = 3;
 
-/// Where connections lead: a service, its port, and a task. There is no task if the service is outside the cluster.
+/// The destination of a connection: a service, its port, and a task. There is no task if the service is outside the cluster.
 type Target = (String, u16, Option<TaskNumber>);
 
 pub struct Tasks {
@@ -69,12 +69,12 @@ pub enum Failure {
     NoTask,
     /// The task did not begin to answer in time.
     Late(Option<TaskNumber>),
-    /// The task has closed the connection, and perhaps carried out the request.
+    /// The task has closed the connection. It may or may not have carried out the request.
     Broken(Option<TaskNumber>),
 }
 
 impl Failure {
-    /// The task that had the request last, if there was one.
+    /// The task to which the request was last sent, if any.
     pub fn task(&self) -> Option<TaskNumber> {
         match self {
             Failure::NoTask => None,

@@ -39,7 +39,7 @@ impl Progress {
     }
 }
 
-/// What a task gets: the visitor's body, or nothing. A request without a body can be sent again.
+/// The request body that is sent to a task: the visitor's upload, or nothing. A request without a body can be sent again.
 pub enum Outgoing {
     Upload(Incoming, Arc<Progress>),
     Nothing,

@@ -52,8 +52,8 @@ impl Visitors {
         self.open().all.len()
     }
 
-    /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request. `None`:
-    /// there are too many connections, in total or from this address.
+    /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request in
+    /// progress. `None`: there are too many connections, in total or from this address.
     pub fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
         let address = address.to_canonical();
         let mut open = self.open();
@@ -61,8 +61,8 @@ impl Visitors {
         if open.all.len() >= VISITORS_MAX || (from_here >= VISITORS_PER_ADDRESS_MAX && !address.is_loopback()) {
             return None;
         }
-        // Dropping the last reference to a visitor locks `open`. So the references in `others` must be dropped only after the lock is
-        // released, or they could deadlock.
+        // Dropping the last reference to a visitor locks `open`. To avoid a deadlock, the references in `others` must be dropped only after
+        // the lock is released.
         let others: Vec<_> = match open.all.len() < VISITORS_IDLE_MAX {
             true => Vec::new(),
             false => open.all.values().filter_map(Weak::upgrade).collect(),
@@ -139,10 +139,10 @@ mod tests {
         let address = |n: usize| IpAddr::from([10, 0, (n / 100) as u8, (n % 100) as u8]);
         let mut all: Vec<_> = (0..VISITORS_IDLE_MAX).map(|n| visitors.admit(address(n)).expect("there is room")).collect();
         let _request = all[0].0.begin();
-        all.push(visitors.admit(address(VISITORS_IDLE_MAX)).expect("an idle one leaves"));
+        all.push(visitors.admit(address(VISITORS_IDLE_MAX)).expect("an idle connection makes room"));
         let leaving: Vec<usize> = (0..all.len()).filter(|n| all[*n].1.try_recv().is_ok()).collect();
         assert_eq!(leaving.len(), 1);
-        assert_ne!(leaving, [0], "it has a request");
+        assert_ne!(leaving, [0], "the busy connection should not be asked to close");
         drop(all);
         assert_eq!(visitors.count(), 1, "the request still counts");
     }

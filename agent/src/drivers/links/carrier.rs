@@ -51,7 +51,7 @@ pub struct Carrier {
     /// The node at the other end.
     pub node: NodeId,
     tls: RefCell<Tls>,
-    /// The beginning of a record whose rest has not arrived yet.
+    /// The start of a TLS record that has only partly arrived.
     begun: RefCell<Vec<u8>>,
     /// True until the first call of `receive`. That call must not wait for the socket, because messages may have arrived together with the
     /// end of the handshake. Such messages are already in `begun` or inside rustls.
@@ -103,7 +103,7 @@ impl Carrier {
         Carrier::new(socket, node, tls, begun)
     }
 
-    /// Answers the process of another node, which has sent its greeting.
+    /// Accepts a connection from the process on another node, after that process has sent its greeting.
     ///
     /// # Errors
     /// The handshake fails, or the other side is not a node of this cluster.
@@ -114,7 +114,7 @@ impl Carrier {
         Carrier::answer(keys, socket).await
     }
 
-    /// Answers the process of another node, which begins TLS on this connection.
+    /// Performs the server side of the TLS handshake with the process on another node.
     ///
     /// # Errors
     /// As [`Carrier::accept`].
@@ -326,7 +326,7 @@ pub async fn within<T>(time: Duration, work: impl Future<Output = io::Result<T>>
     work.or(late).await
 }
 
-/// Returns the connection, and the bytes that came after the handshake.
+/// Performs the handshake. Returns the TLS connection, and any bytes that arrived after the handshake.
 async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<(Tls, Vec<u8>)> {
     let (mut received, mut answer) = (Vec::new(), Vec::new());
     loop {
@@ -380,7 +380,7 @@ fn shake<Data>(status: UnbufferedStatus<'_, '_, Data>, answer: &mut Vec<u8>) -> 
     Ok((status.discard, step))
 }
 
-/// Appends what `encode` writes, and gives it as much space as it needs.
+/// Appends the output of `encode` to `to`, which grows as needed.
 fn append(to: &mut Vec<u8>, mut encode: impl FnMut(&mut [u8]) -> Result<usize, EncodeError>) -> io::Result<()> {
     let used = to.len();
     let needed = match encode(&mut []) {

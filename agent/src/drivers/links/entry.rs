@@ -58,8 +58,8 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    // A future keeps the memory of its largest step until it ends. So this step is boxed, which frees its memory as soon as the step is
-    // done. Most connections stay open much longer.
+    // A future keeps the memory of its largest step until it ends. So box this step to free its memory as soon as it is done, because most
+    // connections stay open much longer than it takes to connect.
     let (_, upstream) = Box::pin(connect_upstream(shared, service, target, port, None)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
@@ -149,7 +149,7 @@ fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_av
     Some(left.remove(next))
 }
 
-/// Opens the connection to a task on another node. `has_choice` says whether a further node has a task that could take the connection. If
+/// Opens the connection to a task on another node. `has_choice` says whether yet another node has a task that could take the connection. If
 /// so, this function fails after the first timeout instead of trying more carriers.
 async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
     // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.

@@ -65,7 +65,7 @@ pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, 
         } else if may_connect(&shared.setting().table, carrier.node, &open) {
             Box::pin(connect(shared, &open)).await
         } else {
-            Err(io::Error::other(format!("no task of `{}` there may call `{}`", open.service, open.target)))
+            Err(io::Error::other(format!("the calling node has no task of `{}` that may call `{}`", open.service, open.target)))
         };
         match connected {
             Ok(task) => {
@@ -100,7 +100,7 @@ pub async fn connect(shared: &Shared, open: &Open) -> io::Result<Async<TcpStream
     let setting = shared.setting();
     let endpoints = setting.table.targets.get(&open.target).into_iter().flat_map(|target| &target.endpoints);
     let endpoint = endpoints.into_iter().find(|endpoint| endpoint.task == open.task && endpoint.node == setting.node);
-    let missing = || io::Error::new(ErrorKind::NotFound, "the task takes no connections");
+    let missing = || io::Error::new(ErrorKind::NotFound, "the task is not accepting connections");
     let endpoint = endpoint.ok_or_else(missing)?;
     let port = *endpoint.ports.get(&open.port).ok_or_else(missing)?;
     let port = if endpoint.own_network {
@@ -134,7 +134,7 @@ async fn dial_container(address: SocketAddr) -> io::Result<Async<TcpStream>> {
     dial_with(address, |socket| syscall::avoid_gateways(socket)).await
 }
 
-/// `prepare` gets the socket before it connects.
+/// Connects to `address`. Calls `prepare` on the socket before connecting.
 async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Result<()>) -> io::Result<Async<TcpStream>> {
     let family = if address.is_ipv4() { AddressFamily::INET } else { AddressFamily::INET6 };
     let socket = net::socket_with(family, SocketType::STREAM, SocketFlags::CLOEXEC | SocketFlags::NONBLOCK, None)?;
@@ -197,8 +197,8 @@ mod tests {
             may_connect(&table, NodeId(node), &open)
         };
         assert!(may(2, "web", "db", 5432) && may(3, "web", "db", 1));
-        assert!(!may(4, "web", "db", 5432), "it runs no task of web");
-        assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "not declared");
-        assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "only public ports are public");
+        assert!(!may(4, "web", "db", 5432), "node 4 runs no task of web");
+        assert!(!may(2, "other", "db", 5432) && !may(2, "web", "page", 80), "these links are not declared");
+        assert!(may(9, "", "page", 80) && !may(9, "", "page", 22) && !may(9, "", "db", 5432), "visitors may reach only public ports");
     }
 }

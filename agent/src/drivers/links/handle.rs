@@ -78,7 +78,7 @@ impl Links {
         let _ = self.tables.try_send(table);
     }
 
-    /// Passes a connection to this node's `discod links`. Another node's `discod links` has opened the connection to the daemon's port.
+    /// Takes a connection that another node's `discod links` has made to the daemon's port, and passes it to this node's `discod links`.
     pub fn take(&self, connection: TcpStream) {
         let place = self.place.clone();
         let pass = async move {
@@ -94,10 +94,10 @@ impl Links {
         self.spawner.0.spawn(pass).detach();
     }
 
-    /// Opens a connection on which the process `discod ingress` can ask for tasks.
+    /// Opens a connection on which the process `discod ingress` can request connections to tasks.
     ///
     /// # Errors
-    /// The process for links does not run.
+    /// `discod links` is not running.
     pub async fn for_visitors(&self) -> io::Result<UnixStream> {
         let stream = connect(&self.place).await?;
         wire::send(&mut &stream, &Message::Visits).await?;
@@ -118,7 +118,7 @@ impl Links {
     /// Returns the process's statistics for each link. The list is empty if the process is not running.
     ///
     /// # Errors
-    /// It does not answer.
+    /// The process does not answer.
     pub async fn facts(&self) -> io::Result<Vec<LinkFacts>> {
         let Ok(stream) = connect(&self.place).await else { return Ok(Vec::new()) };
         wire::send(&mut &stream, &Message::Facts).await?;

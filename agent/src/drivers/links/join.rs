@@ -1,4 +1,4 @@
-//! Connects two nodes that both accept no incoming connections, for example because each is behind a NAT router. Both nodes connect to a
+//! Connects two nodes when neither accepts incoming connections, for example because each is behind a NAT router. Both nodes connect to a
 //! third node, which joins the two connections. Each connection to the third node is a carrier, a TLS connection between two `discod links`
 //! processes.
 //!
@@ -42,7 +42,7 @@ pub async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::R
     let counted = Counted::new(shared, true);
     let wanted: NodeId = codec::decode(wanted).map_err(|_| ErrorKind::InvalidData)?;
     let found = if counted.is_none() {
-        Err(io::Error::other("the node between the two carries as many connections as it can"))
+        Err(io::Error::other("the relay node already carries as many connections as it can"))
     } else if [caller.node, wanted].iter().all(|node| shared.setting().table.connects.contains(node)) {
         take(shared, wanted).await
     } else {
@@ -70,5 +70,5 @@ async fn take(shared: &Shared, node: NodeId) -> io::Result<Carrier> {
             return Ok(carrier);
         }
     }
-    Err(io::Error::new(ErrorKind::NotConnected, "the called node has not connected to the node between the two"))
+    Err(io::Error::new(ErrorKind::NotConnected, "the called node has not connected to the relay node"))
 }

@@ -26,7 +26,7 @@ pub struct Keys {
     files: KeyFiles,
     certificate: PathBuf,
     trust: Arc<Trust>,
-    /// When the daemon wrote the certificate that `trust` contains.
+    /// The modification time of the certificate file that was loaded into `trust`.
     read: Cell<Option<SystemTime>>,
 }
 

@@ -134,7 +134,8 @@ async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
     shared.has_changed();
 }
 
-/// The ports on which at least one task of the link's target listens. For a target outside the cluster, the port of its address.
+/// The ports on which at least one task of the link's target listens. If the target is outside the cluster, this is the port in its
+/// address.
 fn ports_of<'a>(table: &'a LinkTable, link: &Link) -> impl Iterator<Item = u16> + use<'a> {
     let target = table.targets.get(&link.target);
     let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());

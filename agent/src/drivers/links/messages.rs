@@ -16,7 +16,7 @@ pub enum Message {
     /// Asks for statistics about the links of this node. The answer is a list of [`super::LinkFacts`].
     #[n(2)]
     Facts,
-    /// The process `discod ingress` asks for tasks on this connection from now on, with [`Visit`].
+    /// From now on, the process `discod ingress` sends [`Visit`] messages on this connection to request connections to tasks.
     #[n(3)]
     Visits,
 }
@@ -68,12 +68,12 @@ pub struct Setting {
     pub table: LinkTable,
 }
 
-/// The first byte of a record between two processes says what follows.
+/// The type of a message on a carrier. It is sent as the first byte of the TLS record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Kind {
-    /// Bytes of the connection.
+    /// Data of the forwarded connection.
     Data = 0,
-    /// One side sends no more bytes.
+    /// The sender has no more data to send.
     End = 1,
     /// [`Open`] follows.
     Open = 2,
@@ -108,7 +108,7 @@ pub struct Open {
     pub target: String,
     #[n(2)]
     pub task: TaskNumber,
-    /// The port to which the caller connected. The task may really listen on a different port.
+    /// The port to which the caller connected. The task may actually listen on a different port.
     #[n(3)]
     pub port: u16,
 }

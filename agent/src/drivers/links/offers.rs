@@ -72,8 +72,8 @@ async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carr
     Ok((carrier, first))
 }
 
-/// Handles a `Join` message: the other end has joined this connection to a third node, which accepts no incoming connections either. Starts
-/// a new TLS session with that node and serves it. See the module `join`.
+/// Handles a `Join` message: the other end has joined this connection to a third node that, like this node, accepts no incoming
+/// connections. Starts a new TLS session with that node and serves it. See the module `join`.
 async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;

@@ -34,7 +34,7 @@ const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_millis(250);
 /// How often to check whether this process is still needed.
 const LOOK: Duration = Duration::from_secs(5);
-/// The process exits if the daemon has not sent a table of links within this time after the start.
+/// The process exits if the daemon has not sent it a table of links this long after it started.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 
 /// The state of the process after it has created its socket. The process has no threads yet at this point, so it can still fork.
@@ -129,7 +129,7 @@ async fn accept(shared: Rc<Shared>, listener: Async<UnixListener>) {
     }
 }
 
-/// Serves one connection of the daemon.
+/// Serves one connection from the daemon.
 async fn serve(shared: Rc<Shared>, stream: Async<UnixStream>) -> io::Result<()> {
     while let Some(message) = wire::receive(&mut &stream).await? {
         match message {

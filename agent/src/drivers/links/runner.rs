@@ -1,4 +1,4 @@
-//! Sends the runner requests for operations that need more privileges than this process has.
+//! Asks the runner to perform operations that need more privileges than this process has.
 
 use crate::drivers::{
     descriptor,

@@ -16,7 +16,7 @@ use std::{
 /// their idle time.
 const KEPT_PER_NODE_MAX: usize = 8;
 pub const KEPT_FOR: Duration = Duration::from_secs(60);
-/// A node that accepts no incoming connections opens carriers to this node instead, which is called offering. `OFFERED` is how long to wait
+/// A node that accepts no incoming connections opens carriers to this node instead: it "offers" them. `OFFERED` is how long to wait
 /// for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(10);
@@ -76,9 +76,9 @@ impl Shared {
         let _ = self.changed.try_send(());
     }
 
-    /// Installs a new table. Public ports that the table no longer has are closed right here, and not later by the loop that updates the
-    /// listeners. The reason is that the runner may be waiting for such a port in order to start a task. While the runner waits, it does
-    /// not answer requests, so the loop could be blocked.
+    /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
+    /// such a port in order to start a task. This cannot be left to the loop that updates the listeners: that loop may be blocked on a
+    /// request to the runner, which does not answer while it waits.
     pub fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
         *self.setting.borrow_mut() = Rc::new(setting);

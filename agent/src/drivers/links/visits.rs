@@ -41,7 +41,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
-    // Inside this async block, `?` leaves only the block. So the call of `closed` below runs even after an error.
+    // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
     let relayed = async {
         match upstream {
             // Pass the socket on, so that `discod ingress` talks to the task directly.

@@ -1,5 +1,5 @@
-//! Lets managers send requests to a node that cannot be called, which means that the node accepts no incoming connections (for example,
-//! because it is behind a NAT router). These requests are for logs, `disco exec`, upgrades and the data of volumes.
+//! Lets managers send requests to a node that accepts no incoming connections, for example because it is behind a NAT router. We say that
+//! such a node "cannot be called". These requests are for logs, `disco exec`, upgrades and the data of volumes.
 //!
 //! Such a node keeps a stream open to each manager. When a manager needs a connection, it sends a request on that stream, and the node
 //! opens a new connection to the manager (a callback, see `proto::Callbacks`). Raft messages and the reachability test never use callbacks.
@@ -20,12 +20,12 @@ use std::{
 };
 use tonic::Status;
 
-/// How many requests for a callback may wait for one node.
+/// How many callback requests may be queued for one node.
 const WAITING_MAX: usize = 8;
 /// The streams are idle most of the time. Pings at this interval detect a lost manager, and keep the router's NAT entry for the connection
 /// alive.
 const PING_INTERVAL: Duration = Duration::from_secs(15);
-/// How long the streams stay open after a leader has last asked for them. This bridges a change of leader, because a new leader needs some
+/// How long the streams stay open after a leader last asked for them. This bridges a change of leader, because a new leader needs some
 /// seconds to notice that it cannot call this node.
 const KEPT_FOR: Duration = Duration::from_secs(60);
 
@@ -36,7 +36,7 @@ pub(super) struct CallbackStreams {
     nodes: Mutex<BTreeMap<NodeId, Sender<CallbackId>>>,
     /// On a node that cannot be called: the managers and their addresses, each with the future that reads its stream.
     managers: Mutex<BTreeMap<(NodeId, String), Task<()>>>,
-    /// When a leader has last said that it cannot call this node.
+    /// The last time a leader said that it cannot call this node.
     asked: Mutex<Option<Instant>>,
 }
 
@@ -66,8 +66,8 @@ impl Peers {
         Some(Channel::by_callback(self.0.spawner.clone(), address.to_owned(), tls, self.callbacks(), requests))
     }
 
-    /// Opens or closes the streams to the managers, as the leader's answer to a report says. This runs after each report, so a broken
-    /// stream is soon reopened.
+    /// Opens or closes the streams to the managers, as instructed by the leader's answer to a report. This runs after each report, so a
+    /// broken stream is soon reopened.
     ///
     /// `reports`: the channel to the leader. The stream to the leader shares this channel, because the leader budgets for only one
     /// connection per node.

@@ -24,7 +24,7 @@ pub struct ImageSource {
 /// What a node says about an image.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageDocuments {
-    /// The digests and sizes of its index, manifest and configuration. Empty: the node cannot get the image.
+    /// The digests and sizes of the image's index, manifest and configuration. Empty if the node cannot get the image.
     pub documents: Vec<(Digest, u64)>,
     /// A user has pushed the image, so no registry has it.
     pub is_pushed: bool,

@@ -27,7 +27,7 @@ const QUEUE_BATCHES: usize = 64;
 const QUEUE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// If a stream was open for at least this long, its connection worked. So begin again with the shortest pause when it breaks.
+/// If a stream was open for at least this long, its connection worked. When such a stream breaks, the pause is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
 
 /// The connection to one node. Dropping it closes the stream.

@@ -88,8 +88,8 @@ impl Peers {
         }))
     }
 
-    /// Logs a warning, once, if this node and all the nodes that it asked reject each other's certificates. In that situation, this node
-    /// cannot rejoin without an administrator's help.
+    /// Logs a warning, once, if the certificate check failed, in either direction, with every node that this node asked. In that situation,
+    /// this node cannot rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, why: &str) {
         let was = self.0.rejected.swap(rejected, Ordering::Relaxed);
         if rejected && !was {

@@ -1,4 +1,4 @@
-//! Sends this node's regular report, and learns from the answer who leads and which nodes are managers.
+//! Sends this node's regular report, and learns from the answer which node is the leader and which nodes are managers.
 
 use super::{Peers, visit::Visit};
 use crate::{
@@ -35,8 +35,8 @@ const DETOUR_FOR: Duration = Duration::from_secs(10);
 
 /// Sends the report to the nodes in `try_in_order`, one after the other, until a manager answers. A node may answer with just the leader's
 /// address. We then try the leader next, and return that answer if no manager answers. If we do not know which node is at an address, we
-/// cannot verify the answer. We then take only the managers' ids and addresses from it, and ask these managers with their identity
-/// verified. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
+/// cannot verify the answer. We then take only the managers' ids and addresses from it, and ask those managers directly, verifying their
+/// identity. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
 pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
@@ -128,7 +128,7 @@ fn none_of(leader: Option<(NodeId, String)>) -> Input {
 }
 
 impl Peers {
-    /// Returns the address to use instead of `address`, if the leader advertises `address` but did not answer there a moment ago.
+    /// If the leader advertises `address` but recently failed to answer there, returns the address to use instead.
     fn detour_of(&self, address: &str) -> Option<ManagerAddress> {
         let detour = self.0.detour.lock().expect("no code that holds this lock can panic");
         detour.as_ref().filter(|detour| detour.advertised == address && detour.until > Instant::now()).map(|detour| detour.instead.clone())

@@ -25,7 +25,7 @@ pub struct CallerVerifier {
     cluster: ClusterId,
     /// The trusted CAs, and the node list.
     trust: Arc<Trust>,
-    /// The user who may use `control.sock` in addition to root.
+    /// The only user besides root who may use `control.sock`.
     own_uid: u32,
 }
 
@@ -38,7 +38,7 @@ pub struct Admitted {
     pub manager: bool,
 }
 
-/// Part of the refusal when the administrator is not on the list.
+/// Part of the refusal message when the administrator is not on the list.
 pub const UNKNOWN_ADMIN: &str = "does not know the administrator of this certificate";
 
 /// Why a caller is refused.
@@ -51,7 +51,7 @@ pub enum Refusal {
     #[error("node {0} is not a node of this cluster")]
     Unknown(NodeId),
     /// The node list has a different key for the node.
-    #[error("node {0} shows another key than the one in the cluster's list")]
+    #[error("node {0} presents a different key than the one in the cluster's list")]
     OtherKey(NodeId),
     /// The certificate has expired: a connection may outlive the certificate with which it began.
     #[error("the certificate has expired")]
@@ -70,8 +70,8 @@ pub enum Refusal {
 }
 
 impl CallerVerifier {
-    /// The node list is empty until the first call of `update`. Until then, only administrators, joining nodes, and root and `own_uid` on
-    /// `control.sock` are accepted.
+    /// The node list is empty until the first call of `update`. Until then, the only accepted callers are administrators, joining nodes
+    /// and, on `control.sock`, root and `own_uid`.
     pub fn new(cluster: ClusterId, trust: Arc<Trust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid }
     }
@@ -185,7 +185,7 @@ mod tests {
             (caller(None, Some(1001)), Err("user 1001 may not administer this node; only root and the node's own user may")),
             (caller(node(1, &key), None), admitted(Principal::Node(NodeId(1)), true)),
             (caller(node(2, &key), None), admitted(Principal::Node(NodeId(2)), false)),
-            (caller(node(2, &other_key), None), Err("node 0000000000000002 shows another key than the one in the cluster's list")),
+            (caller(node(2, &other_key), None), Err("node 0000000000000002 presents a different key than the one in the cluster's list")),
             (caller(node(3, &key), None), Err("node 0000000000000003 was removed from the cluster")),
             (caller(node(4, &key), None), Err("node 0000000000000004 is not a node of this cluster")),
             (caller(admin(wall_ms()), None), admitted(Principal::Admin, false)),

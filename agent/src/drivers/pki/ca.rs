@@ -39,10 +39,10 @@ impl Authority {
         params.not_after = date_time_ymd(9999, 12, 31) + Duration::from_secs(24 * 3600 - 1);
         let issuer = CertifiedIssuer::self_signed(params, key).expect("rcgen accepts these names and times");
         let certificate = issuer.der().to_vec();
-        Authority::open(issuer.key().serialized_der(), &certificate).expect("the lines above have created it")
+        Authority::open(issuer.key().serialized_der(), &certificate).expect("the key and certificate were just created")
     }
 
-    /// Opens a CA from the key in a keyring and its certificate.
+    /// Opens a CA from its private key (as stored in a keyring) and its certificate.
     ///
     /// # Errors
     /// The key or the certificate is damaged, or they are not a pair.

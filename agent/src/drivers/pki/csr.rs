@@ -31,7 +31,7 @@ pub fn new_csr(key: &[u8]) -> Result<Vec<u8>, PkiError> {
     let key = open(key)?;
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
-    let request = params.serialize_request(&key).expect("a request without names has nothing to refuse");
+    let request = params.serialize_request(&key).expect("a request without names can always be serialized");
     Ok(request.der().to_vec())
 }
 

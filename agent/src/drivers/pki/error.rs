@@ -4,10 +4,10 @@ use crate::model::ids::{ClusterId, NodeId};
 
 /// Part of the error message when the caller requires a manager, but the server is not a manager.
 pub const NOT_A_MANAGER: &str = "does not prove that it is a manager";
-/// Part of the error when the caller does not know the manager.
+/// Part of the error message when the caller does not know the manager.
 pub const UNKNOWN_MANAGER: &str = "is not one of the managers that this folder knows";
 
-/// The error of a certificate, a key or a request.
+/// An error about a certificate, a key or a request.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum PkiError {
     /// It cannot be parsed.
@@ -33,7 +33,7 @@ pub enum PkiError {
     #[error("the {0} does not belong to its certificate")]
     KeyDiffers(&'static str),
     /// The key in the request is not the caller's key.
-    #[error("the certificate request is for another key than the caller's")]
+    #[error("the certificate request is for a different key than the caller's")]
     RequestForOtherKey,
     /// This node does not hold the CA's key.
     #[error("this node has no keyring, so it cannot sign certificates")]
@@ -72,7 +72,7 @@ pub enum PkiError {
         expected: NodeId,
     },
     /// The node's key differs from its key in the node list, or from its key in an earlier handshake.
-    #[error("node {0} shows another key than before")]
+    #[error("node {0} presents a different key than before")]
     OtherKey(NodeId),
     /// The caller requires a manager, but the server is a worker, a removed node, or a manager of an earlier release.
     #[error("node {0} {words}", words = NOT_A_MANAGER)]

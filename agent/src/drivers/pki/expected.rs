@@ -3,7 +3,7 @@
 //!
 //! It is not enough that the server has a certificate of the cluster, because every worker has one. Two things distinguish the nodes:
 //! - The node's key, which is in the replicated node list.
-//! - The CA's key, which only managers hold. With this key, a manager signs a certificate for its own server that has the additional DNS
+//! - The CA's key, which only managers hold. With this key, a manager signs its own server certificate, which has the additional DNS
 //!   name `manager.disco`. A manager signs such certificates only for itself, so a worker cannot get one.
 //!
 //! Every place that opens a TLS connection:
@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 /// Which server a caller accepts.
 #[derive(Clone, Debug)]
 pub enum Expected {
-    /// Only this node. It must show the key in the caller's node list, if there is one.
+    /// Only this node. If the caller's node list has a key for it, it must present that key.
     Node(NodeId),
     /// Any manager, or only the given one. The caller need not know the manager's key.
     Manager(Option<NodeId>),
@@ -63,7 +63,8 @@ impl Managers {
 }
 
 impl Expected {
-    /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's node list, empty if there is none here.
+    /// Checks the server's certificate, which TLS has already verified. `known` is the cluster's node list, or empty if the caller has
+    /// none.
     pub(super) fn check(&self, found: &Identity, known: &Access) -> Result<(), PkiError> {
         let Subject::Node(node) = found.subject else { return Err(PkiError::NotANode) };
         let must_be_manager = match self {

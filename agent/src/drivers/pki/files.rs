@@ -22,7 +22,7 @@ use std::{
 const KEY: &str = "node.key";
 const CERTIFICATE: &str = "node.crt";
 const CA: &str = "ca.crt";
-/// The prefix of the first line of `ca.crt`. The rest of the line is the version number of the list of CAs in the file.
+/// The prefix of the first line of `ca.crt`. The rest of the line is the version number of the file's CA list.
 const VERSION: &str = "# version ";
 const KEYRING: &str = "keyring";
 const CA_KEY: &str = "ca.key";
@@ -30,7 +30,7 @@ const TOKEN: &str = "token";
 /// The largest of these files has well under 1 KiB.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// An error of one of the files.
+/// An error with one of these files.
 #[derive(Debug, thiserror::Error)]
 pub enum FilesError {
     /// An operation on the file failed.
@@ -263,7 +263,7 @@ mod tests {
         let certificate = authority.sign_node(NodeId(1), &public_key(&key).expect("a valid key"), 0).expect("32 bytes");
         files.save_certificates(&certificate, authority.certificate()).expect("the disk works");
         assert_eq!(files.certificates().expect("the file exists"), (certificate, authority.certificate().to_vec()));
-        assert_eq!(files.keyring().expect("none is no error"), None);
+        assert_eq!(files.keyring().expect("a missing keyring is not an error"), None);
         files.save_keyring(Some(&ring())).expect("the disk works");
         assert_eq!(files.keyring().expect("the file exists"), Some(ring()));
         for secret in [KEY, KEYRING] {
@@ -272,7 +272,7 @@ mod tests {
         }
         files.save_keyring(None).expect("the disk works");
         files.save_keyring(None).expect("a second removal succeeds");
-        assert_eq!(files.keyring().expect("none is no error"), None);
+        assert_eq!(files.keyring().expect("a missing keyring is not an error"), None);
     }
 
     #[test]

@@ -49,7 +49,7 @@ fn installed(authority: &Authority, certificate: &[u8], key: &[u8]) -> Arc<Trust
 fn itself(server: &Trust) -> Expected {
     match server.identity().expect("a certificate is installed").subject {
         Subject::Node(node) => Expected::Node(node),
-        other => panic!("{other} serves nobody"),
+        other => panic!("expected a node, but found {other}"),
     }
 }
 
@@ -142,7 +142,7 @@ fn only_nodes_and_administrators_of_the_cluster_can_connect() {
     }
     let forgery = handshake(sees_ours(&node(&forged, 2, now)), server.server_tls()).expect_err("not signed by us");
     assert!(forgery.starts_with("server: the certificate was not signed by this cluster's CA"), "{forgery}");
-    let impostor = handshake(with(admin(&ours, now)), admin(&ours, now).server_tls()).expect_err("administrators are no servers");
+    let impostor = handshake(with(admin(&ours, now)), admin(&ours, now).server_tls()).expect_err("an administrator cannot act as a server");
     assert_eq!(impostor, "client: the certificate is not a node's");
 }
 
@@ -185,16 +185,16 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     lists(vec![(NodeId(1), boss_key, true)], vec![]);
     assert!(reached(Expected::Node(NodeId(1))) && reached(Expected::Manager(None)));
     lists(vec![(NodeId(1), vec![0; 32], true)], vec![]);
-    assert!(!reached(Expected::Node(NodeId(1))) && !reached(Expected::Manager(None)), "the server has another key than the node list");
+    assert!(!reached(Expected::Node(NodeId(1))) && !reached(Expected::Manager(None)), "a key not in the node list must be refused");
     lists(vec![], vec![NodeId(1)]);
-    assert!(!reached(Expected::Manager(None)), "the node was removed from the list");
+    assert!(!reached(Expected::Manager(None)), "a removed node must be refused");
 
     // With a manager of an earlier release, the client pins the key of the first server that answers.
     let first = Expected::Unproven(Managers::new(vec![NodeId(2)]), Arc::default());
     assert!(handshake(caller.client_tls(first.clone()), worker.server_tls()).is_ok());
     assert!(
         handshake(caller.client_tls(first.clone()), node(&ours, 2, now).server_tls()).is_err(),
-        "the node has the same id, but another key"
+        "the same id with a different key must be refused"
     );
     // A node that is no longer a manager immediately stops showing the manager's certificate.
     boss.set_keyring(None).expect("removing the keyring succeeds");
@@ -204,7 +204,7 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
 
 #[test]
 fn a_server_with_our_ca_but_a_foreign_certificate_is_refused() {
-    // A man in the middle shows our CA, but its own certificate has another signer.
+    // A man in the middle presents our CA's certificate, but its own certificate is signed by a different CA.
     let now = wall_ms();
     let (ours, forged) = (Authority::create(CLUSTER, now), Authority::create(CLUSTER, now));
     let key = new_key();
@@ -227,7 +227,7 @@ fn a_renewed_certificate_is_shown_through_the_same_settings() {
         .expect("the handshake succeeds")
         .expect("the caller shows a certificate");
     assert_eq!(server.renewal(), None, "its certificate is fresh");
-    let csr = client.renewal().expect("two thirds of its life are over");
+    let csr = client.renewal().expect("two thirds of the certificate's lifetime have passed");
     let manager = server;
     manager.set_keyring(Some(&keyring(&authority))).expect("the keys belong to the certificate");
     let own_key = client.identity().expect("a certificate is installed").public_key;
@@ -269,7 +269,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     for trust in [&manager, &peer] {
         trust.learn(&list_of(&[&old, &new], true, 2)).expect("the authorities are trusted already");
         let own = trust.identity().expect("a certificate is installed");
-        let super::Subject::Node(id) = own.subject else { panic!("a node's") };
+        let super::Subject::Node(id) = own.subject else { panic!("expected a node's certificate") };
         let csr = trust.renewal().expect("a new CA must sign the certificate");
         trust
             .install_renewed(&manager.renew(id, &own.public_key, &csr).expect("the manager has the authority's key"))
@@ -282,8 +282,8 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     assert!(gets_through(&behind, &manager) && gets_through(&peer, &manager) && gets_through(&manager, &peer));
     assert!(!gets_through(&peer, &behind), "`behind` does not know the new CA");
 
-    // Some nodes present a certificate of the new CA, and others still present one of the old CA. They reach each other if they trust both
-    // CAs.
+    // Some nodes present a certificate from the new CA, and others still present one from the old CA. They reach each other if they trust
+    // both CAs.
     manager.learn(&list_of(&[&old, &new], true, 3)).expect("the node has a certificate of the new authority");
     assert_eq!(
         (manager.ca(), manager.certificate_status().server_ca),
@@ -338,7 +338,7 @@ fn an_admission_gives_the_same_bytes_from_every_manager() {
     }
     let certificate = one.certify(&admission).expect("the manager can sign");
     assert_eq!(two.certify(&admission), Ok(certificate.clone()));
-    let identity = super::Identity::read(&certificate).expect("this test made it");
+    let identity = super::Identity::read(&certificate).expect("the certificate is valid");
     assert_eq!((identity.subject, identity.cluster), (super::Subject::Node(NodeId(7)), CLUSTER));
     assert_eq!(identity.public_key, admission.public_key);
     assert_eq!(identity.not_before_ms, 1_699_913_600_000);
@@ -356,7 +356,7 @@ fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     let trust = Trust::new();
     assert!(trust.install(&certificate, &new_key(), ours.certificate()).is_err());
     assert!(trust.install(&certificate, &key, theirs.certificate()).is_err());
-    // Another CA with the same name must not accept a certificate that it did not sign.
+    // A different CA with the same name did not sign the certificate, so this pair must be refused.
     let forged = Authority::create(CLUSTER, now);
     assert!(matches!(trust.install(&certificate, &key, forged.certificate()), Err(PkiError::NotSigned(_))));
     assert!(trust.install(&certificate[1..], &key, ours.certificate()).is_err());
@@ -365,7 +365,7 @@ fn files_that_do_not_belong_together_are_refused_and_change_nothing() {
     assert_eq!(trust.identity(), None);
     assert!(Authority::open(&theirs.key(), ours.certificate()).is_err());
     assert!(Authority::open(&ours.key(), &certificate).is_err());
-    assert!(handshake(node(&ours, 1, now).client_tls(Expected::Node(NodeId(1))), trust.server_tls()).is_err(), "nothing to show yet");
+    assert!(handshake(node(&ours, 1, now).client_tls(Expected::Node(NodeId(1))), trust.server_tls()).is_err(), "no certificate yet");
 }
 
 #[test]

@@ -71,7 +71,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A random number, evenly distributed from 0 to 1, for delays that an attacker must not predict.
+/// A uniformly distributed random number from 0 to 1, for delays that an attacker must not be able to predict.
 pub fn random_fraction() -> f32 {
     f32::from(u16::from_be_bytes(random_bytes())) / f32::from(u16::MAX)
 }

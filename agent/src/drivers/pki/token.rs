@@ -16,7 +16,7 @@ use proto::Session;
 use ring::signature::{ED25519, Ed25519KeyPair, KeyPair, UnparsedPublicKey};
 use std::{fmt, str::FromStr};
 
-/// No valid secret is longer.
+/// The maximum length of a valid secret.
 const SECRET_BYTES_MAX: usize = 256;
 
 /// A parsed join token.
@@ -80,7 +80,7 @@ impl JoinToken {
         FetchPass(self.sign(Purpose::Fetch))
     }
 
-    /// Returns the token in the form that marks its secret as sent in the request. See [`sent_token`].
+    /// Returns the token with `sent` set, which means that the request contained the secret itself. See [`sent_token`].
     pub fn sent(&self) -> ShownToken {
         ShownToken { sent: true, ..ShownToken::new(&self.secret, self.key()) }
     }
@@ -170,7 +170,7 @@ mod tests {
         let token = JoinToken::new(std::array::from_fn(|i| u8::try_from(i * 7).expect("the value fits into a byte")), "l1.2a.ff-00".into());
         assert_eq!(token.to_string().parse(), Ok(token.clone()));
         assert_eq!(format!("  {token}\n").parse(), Ok(token.clone()));
-        assert!(!format!("{token:?}").contains(&token.secret), "secrets are not for logs");
+        assert!(!format!("{token:?}").contains(&token.secret), "the debug output must not contain the secret");
     }
 
     #[test]

@@ -53,8 +53,8 @@ struct Shown {
     leaves: Vec<(usize, Vec<u8>)>,
     /// Index of the CA that signed the server's certificate.
     shows: usize,
-    /// The server's certificate and its CA: a joining node checks the CA's digest. A manager's certificate has the extra
-    /// name that proves its role.
+    /// The server's certificate and its CA, which is included so that a joining node can check the CA's digest. A manager's certificate has
+    /// the extra name that proves its role.
     as_server: Arc<CertifiedKey>,
     /// The newest certificate, for outgoing connections.
     as_client: Arc<CertifiedKey>,
@@ -84,8 +84,8 @@ impl Trust {
     }
 
     /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
-    /// as a valid one remains. Such a certificate can remain on disk if the process stopped between removing a CA and removing that CA's
-    /// certificate for this node.
+    /// as a valid one remains. Such a certificate can remain on disk if the process stopped after removing a CA, but before removing the
+    /// certificate that the CA had issued to this node.
     ///
     /// # Errors
     /// As [`Trust::install`].
@@ -344,7 +344,7 @@ impl Trust {
     }
 
     /// Chooses the CA to sign with. Normally this is the active CA. If `newest` is set and the cluster has begun to issue certificates from
-    /// a new CA (`certify`), it is the new CA. Set `newest` if the certificate's owner already belongs to the cluster.
+    /// a new CA (`certify`), it is the new CA. Set `newest` if the certificate's recipient already belongs to the cluster.
     fn signer(&self, newest: bool) -> Result<Arc<Authority>, PkiError> {
         let signers = self.signers.read().unwrap_or_else(PoisonError::into_inner).clone();
         let shown = self.shown()?;

@@ -27,7 +27,7 @@ pub type CaDigest = [u8; 32];
 /// TLS settings for a joining node, which knows only the CA digest in its token. Before the node sends anything, the server
 /// must show the CA with this digest and a manager's certificate that this CA signed.
 pub fn joiner_tls(ca: CaDigest) -> Arc<ClientConfig> {
-    proto::client_config(None, Arc::new(ByDigest(ca))).expect("without a key no key can be wrong")
+    proto::client_config(None, Arc::new(ByDigest(ca))).expect("this can only fail if a client key is given")
 }
 
 impl Trust {

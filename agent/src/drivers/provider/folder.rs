@@ -113,7 +113,7 @@ impl Instances {
         let unfinished = self.path.join(format!(".{id}.new"));
         remove_all(&unfinished)?;
         fs::DirBuilder::new().mode(0o700).create(&unfinished).map_err(file("create", &unfinished))?;
-        let json = serde_json::to_vec_pretty(instance_file).expect("strings and a number are JSON");
+        let json = serde_json::to_vec_pretty(instance_file).expect("strings and a number can always be serialized");
         for (name, bytes, mode) in [("instance.json", json.as_slice(), 0o644), ("disco.toml", contents.config.as_bytes(), 0o600)] {
             let path = unfinished.join(name);
             process::replace(&path, bytes, mode).map_err(file("write", &path))?;
@@ -295,7 +295,7 @@ fn remove_all(folder: &Path) -> Result<(), ProviderError> {
     layers::delete(folder).map_err(file("remove", folder))
 }
 
-/// Whether the instance belongs to this cluster. Two clusters share a folder only by mistake.
+/// Whether the instance belongs to this cluster. Normally it does, but two clusters may share a folder by mistake.
 pub fn is_of(instance_file: &InstanceFile, cluster: ClusterId) -> bool {
     instance_file.cluster == cluster.to_string()
 }

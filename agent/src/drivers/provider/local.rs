@@ -2,7 +2,7 @@
 //!
 //! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: that command forks,
 //! prints the child's pid and exits. The child waits for one byte, which we send after we have written its `pid` file. If we die before
-//! that, the child reads the end of the pipe instead, and exits. So no instance ever runs without a `pid` file.
+//! that, the child reads EOF instead, and exits. So no instance ever runs without a `pid` file.
 
 use super::{
     Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, file, first_operation,
@@ -35,9 +35,9 @@ use std::{
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A daemon that works sends its first bytes on a new connection within this time, even on a busy machine.
+/// A working daemon sends its first bytes on a new connection within this time, even on a busy machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
-/// How many addresses share their first three numbers.
+/// How many addresses share their first three octets.
 const PER_NET: u32 = 250;
 
 /// Creates, starts and ends the instances of one project folder. All calls block: they start processes and wait for them.
@@ -50,7 +50,8 @@ pub struct LocalProvider {
     program: PathBuf,
 }
 
-/// The address of an instance: 127.a.b.c. a (64 to 254) and b depend on the cluster's id, so that several clusters can run side by side.
+/// The address of an instance, of the form `127.a.b.c`. The octets `a` (64 to 254) and `b` depend on the cluster's id, so that several
+/// clusters can run side by side.
 pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
     // Cluster ids are random, so a simple remainder is evenly distributed.
     let a = 64 + cluster.0 % 191;
@@ -203,8 +204,8 @@ impl Provider for LocalProvider {
         // Write the tombstone first: from now on a repeated launch is refused, even if we die now.
         self.instances.mark_terminated(&folder)?;
         if self.process_of(&folder)?.is_some_and(|process| process.is_ours()) {
-            // A daemon cannot wait for its own end, so it only asks itself to end. The next leader repeats this call from another process,
-            // and then removes the folder.
+            // A daemon cannot wait for its own exit, so it only sends itself SIGTERM. The next leader repeats this call from another
+            // process, and then removes the folder.
             return self.end(&folder);
         }
         self.end(&folder)?;
@@ -216,7 +217,7 @@ impl Provider for LocalProvider {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "move an address" })
     }
 
-    /// There is never a drift, because only this provider writes to the folders.
+    /// There is never any drift, because only this provider writes to the folders.
     fn drift(&self, _: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
         Ok(Vec::new())
     }
@@ -241,7 +242,7 @@ fn hangs(socket: &Path) -> bool {
     })
 }
 
-/// Starts the folder's program, as the top of this file describes. On return the process is recorded and runs.
+/// Starts the folder's program, as described at the top of this file. On return, the process is recorded and running.
 fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     let mut command = Command::new(folder.program());
     // Environment variables override the configuration file, so this process's `DISCO_` variables would configure the new instance. Remove

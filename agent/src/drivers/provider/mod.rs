@@ -53,7 +53,7 @@ pub trait Provider: Send + Sync {
         false
     }
 
-    /// Starts an instance that does not run, or hangs. Two calls at once start only one process.
+    /// Starts an instance that is stopped or hung. Two concurrent calls start only one process.
     ///
     /// # Errors
     /// There is no such instance, it was terminated, or it does not start.
@@ -77,7 +77,7 @@ pub trait Provider: Send + Sync {
     /// There is no such address or instance, or the provider cannot move addresses.
     fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
 
-    /// Finds changes that others have made to the resources that launches use (`parameters`). Empty if there are none.
+    /// Finds outside changes to the resources named in the launch `parameters`. Empty if there are none.
     ///
     /// # Errors
     /// The provider does not answer.
@@ -113,7 +113,7 @@ pub struct Launched {
     pub address: String,
 }
 
-/// A resource that is not as it was created.
+/// A resource that has changed since it was created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drift {
     /// `security group sg-1`, `instance i-2`.
@@ -122,12 +122,12 @@ pub struct Drift {
     pub detail: String,
 }
 
-/// The operation of the first instance. No other operation can be equal, because no log entry has index 0.
+/// The operation of the first instance. It differs from every other operation, because no log entry has index 0.
 pub fn first_operation(cluster: ClusterId) -> OperationId {
     OperationId { cluster, epoch: 0, index: 0 }
 }
 
-/// Carries out a call that the leader's plan contains.
+/// Carries out a call from the leader's plan.
 pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
     let done = |result: Result<(), ProviderError>| result.map(|()| Provided::Done);
     let outcome = match call {

@@ -50,10 +50,10 @@ mv -fT $new artifacts/$1
 
 /// `/etc/systemd/system/disco.service`.
 ///
-/// The daemon has no rights beyond its own files. The runner, which has a unit of its own, starts the tasks.
+/// The daemon has no privileges beyond access to its own files. The runner, which has a unit of its own, starts the tasks.
 ///
 /// If the daemon hangs, systemd kills it after `WatchdogSec` and starts it again; its tasks continue. Systemd uses SIGKILL,
-/// because the usual SIGABRT leaves a core dump with the cluster's keys in it.
+/// because the usual SIGABRT would leave a core dump with the cluster's keys in it.
 pub const UNIT_TEXT: &str = "\
 [Unit]
 Description=Disco node
@@ -100,8 +100,8 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that block the Unix users of
-/// services from the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails, for
+/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that keep the services' Unix users
+/// from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails, for
 /// example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
 /// because systemd-networkd deletes foreign rules unless they have this mark.
 pub const RUNNER_UNIT_TEXT: &str = "\
@@ -228,8 +228,8 @@ mv -f $from/discod discod
 mv -f .old before/discod
 "#;
 
-/// A script for root that removes the node with its tasks, its data, the units and the Unix user `disco`. If that user has another home
-/// folder than ours, Disco did not create it, so the script leaves the user and its processes alone.
+/// A script for root that removes the node with its tasks, its data, the units and the Unix user `disco`. If that user's home folder is not
+/// ours, Disco did not create it, so the script leaves the user and its processes alone.
 pub const REMOVAL: &str = r#"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 systemctl disable disco.service >/dev/null 2>&1
 systemctl stop disco.service >/dev/null 2>&1
@@ -329,7 +329,7 @@ impl NodeConfig<'_> {
     }
 }
 
-/// Changes a node's configuration after its machine got another address. `seeds` says where to look for the other managers if they have
+/// Changes a node's configuration after its machine's address has changed. `seeds` says where to look for the other managers if they have
 /// moved too. If it is empty, the node keeps its seeds.
 ///
 /// # Errors
@@ -337,8 +337,8 @@ impl NodeConfig<'_> {
 pub fn moved(text: &str, address: &str, seeds: &[String]) -> Result<String, toml::de::Error> {
     let mut table: toml::Table = text.parse()?;
     let former = table.insert("advertise".into(), address.into());
-    // A node that listened only at its former address must listen at the new one. But if `address` is a name, the machine's own address may
-    // be the same as before, so `listen` stays.
+    // A node that listened only at its former address must listen at the new one. But if `address` is a host name, the machine's own
+    // address may be the same as before, so `listen` stays.
     let is_name = host(address).parse::<IpAddr>().is_err();
     if !is_name && former.is_some() && table.get("listen") == former.as_ref() {
         table.remove("listen");
@@ -430,13 +430,13 @@ mod tests {
 
     #[test]
     fn a_shell_understands_the_scripts() {
-        assert!(!KEEP_PROGRAM.contains('\''), "it stands between single quotes");
+        assert!(!KEEP_PROGRAM.contains('\''), "the script must be safe to put in single quotes");
         for script in [setup(), renewal(&digest()), REMOVAL.to_owned(), KEEP_PROGRAM.to_owned()] {
             let shell = std::process::Command::new("sh").arg("-n").stdin(std::process::Stdio::piped()).spawn();
             let mut shell = shell.expect("sh starts");
             std::io::Write::write_all(&mut shell.stdin.take().expect("the stream is a pipe"), script.as_bytes())
                 .expect("the process reads its input");
-            assert!(shell.wait().expect("this test made it").success());
+            assert!(shell.wait().expect("the shell exits").success());
         }
     }
 }

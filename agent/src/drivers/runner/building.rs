@@ -1,4 +1,4 @@
-//! Tasks that have a process and a record, but whose program does not run yet.
+//! Tasks that have a process and a record, but whose program is not running yet.
 //!
 //! A program may connect to another service as soon as it starts. So the runner delays the program until the task's links (its local ports
 //! that lead to other services) are open.

@@ -3,9 +3,10 @@
 //! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
 //! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
 //!
-//! A rule of the kernel (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint"): a group can enable controllers for its
-//! child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of their
-//! group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another program.
+//! The kernel has a rule (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint") that a group can enable controllers
+//! for its child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of
+//! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
+//! program.
 
 use crate::model::ids::NodeId;
 use std::{
@@ -19,7 +20,7 @@ use std::{
 
 /// The leaf group for the processes of this program.
 pub(super) const OWN_LEAF: &str = "disco-daemon";
-/// Part of the name of each group for a program that runs in the environment of a task (`disco exec`).
+/// A group has this in its name if it is for a program that runs in a task's environment (`disco exec`).
 pub(super) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;
@@ -108,7 +109,7 @@ impl Cgroups {
         passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
     }
 
-    /// Removes an empty group and the groups inside it. Also removes the node's group if this was its last one.
+    /// Removes an empty group and the groups inside it. Also removes the node's group if no other group is left in it.
     ///
     /// # Errors
     /// A process still runs in the group.
@@ -138,7 +139,7 @@ fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }
 
-/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent does not have the name of this
+/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent's name shows that it is not this
 /// node's group.
 pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
     leaf.parent().filter(|group| group.ends_with(name_of(node)))
@@ -285,7 +286,7 @@ fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
 pub enum OutOfMemory {
     /// The group reached its limit.
     Group,
-    /// The whole machine had no memory left, or a group around this one reached its limit.
+    /// The whole machine had no memory left, or an ancestor of this group reached its limit.
     Machine,
 }
 

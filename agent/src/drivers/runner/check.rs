@@ -29,7 +29,7 @@ const STARTING_PAUSE_MAX: Duration = Duration::from_millis(900);
 /// While a task starts, the pause after a check is at least this many times the check's duration, so that expensive checks do not take too
 /// much processor time from the starting task.
 const REST: u32 = 2;
-/// How much of a program's last output is kept, in bytes.
+/// How many bytes are kept from the end of a program's output.
 const OUTPUT_BYTES: usize = 200;
 
 /// The checks of one running task.
@@ -85,7 +85,7 @@ impl Checks {
         self.going_on = None;
     }
 
-    /// Starts the checks, unless they run already.
+    /// Starts the checks, unless they are already running.
     pub fn go_on(&mut self) {
         let Some(secrets) = self.secrets.clone().filter(|_| self.going_on.is_none()) else { return };
         let checking = keep_checking(self.plan.clone(), (self.task, self.pid), secrets, self.passed, self.messages.clone());

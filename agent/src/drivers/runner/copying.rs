@@ -1,6 +1,6 @@
 //! Starts the child process that backs up (copies) a volume, and pauses the services that use the volume when the child asks for that.
 //!
-//! The runner does not rely on the copying process: if that process ends or takes too long, the runner resumes the services. If the runner
+//! The runner does not rely on the copying process: if that process exits or takes too long, the runner resumes the services. If the runner
 //! itself ends meanwhile, the next runner finds a note on the disk and resumes them.
 
 use super::{cgroup, layers, message::Message, pause, record};
@@ -25,8 +25,8 @@ use std::{
 
 /// The extension of the marker files (notes) that record a pause. A note is named `<volume number>.paused`.
 const PAUSED: &str = "paused";
-/// The requests of the child. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the pause in
-/// milliseconds.
+/// The requests that the child can send. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the
+/// pause in milliseconds.
 pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
@@ -35,8 +35,8 @@ const NO: u8 = b'n';
 /// page cache, so that a large copy does not push the services' cached files out of memory.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
-/// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns the child's exit status if it
-/// failed, and `None` on success. `runner`: the runner's folder.
+/// Lets a child process serve the connection `files`. The child either copies the volume, or restores it from a copy. Returns the child's
+/// exit status if it failed, and `None` on success. `runner`: the runner's folder.
 ///
 /// # Errors
 /// The process cannot be started.

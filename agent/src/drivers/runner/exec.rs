@@ -1,7 +1,7 @@
 //! Runs a program beside a running task: as its user, in its folder, with its environment. This is for `disco exec` and for health checks.
 //!
-//! The program is not part of the task: the task may end while the program runs. (The end of a container ends all programs in it.) When the
-//! connection to the daemon closes, the runner kills the program.
+//! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
+//! When the connection to the daemon closes, the runner kills the program.
 
 use super::{
     cgroup::{self, EXEC},
@@ -48,7 +48,7 @@ use std::{
 const PIECE: usize = 16 * 1024;
 /// The capacity of a pipe (pipe(7)).
 const PIPE_BYTES: usize = 64 * 1024;
-/// How many messages with output may wait.
+/// How many output messages may be queued.
 const AHEAD: usize = 4;
 /// How long to wait for more output after the program has ended. After that, only processes that the program has started can still have its
 /// output open.
@@ -63,7 +63,7 @@ pub(super) struct Beside {
     /// Whether the task's own program has started. `disco exec` is refused until then.
     pub has_begun: bool,
     pub means: Means,
-    /// Closes when all programs beside tasks must end.
+    /// This channel closes when all programs that run beside tasks must end.
     pub over: Receiver<()>,
 }
 
@@ -219,8 +219,8 @@ fn pipes() -> io::Result<Ends> {
     Ok((theirs, (file(to.into()), file(from.into()), Some(file(errors.into())))))
 }
 
-/// Makes a terminal of the node: the runner's end, and the program's. `uid`: the user that will own the terminal. `None`: the runner's user
-/// owns it.
+/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user that will own the terminal. `None`: the
+/// runner's user owns it.
 fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
     let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&ours)?;

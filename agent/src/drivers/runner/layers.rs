@@ -30,7 +30,7 @@ use std::{
 
 /// The name of the layers' folder in the runner's folder.
 pub const FOLDER: &str = "layers";
-/// Extension of folders of layers that are not complete. The process that fills such a folder has locked it.
+/// Extension of the folder of an incomplete layer. The process that fills such a folder has locked it.
 pub const NEW: &str = "new";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
@@ -95,7 +95,7 @@ impl Unsynced {
     }
 }
 
-/// Deletes the layers that were not on the disk when the machine stopped. Call this before anything uses layers.
+/// Deletes the layers that had not been synced to the disk when the machine stopped. Call this before anything uses layers.
 ///
 /// # Errors
 /// The folder cannot be listed, or a layer cannot be deleted.
@@ -104,7 +104,7 @@ pub fn delete_damaged(folder: &Path) -> io::Result<()> {
     for path in list(folder)? {
         let Some(note) = path.to_str().and_then(|path| path.strip_suffix(UNSYNCED)?.strip_suffix('.')) else { continue };
         if let Some((layer, noted)) = note.rsplit_once('.').filter(|(_, noted)| *noted != boot) {
-            log::info!("a layer was not on the disk when the machine stopped (boot {noted}), and is unpacked again");
+            log::info!("a layer had not been synced to disk when the machine stopped (boot {noted}), and will be unpacked again");
             remove(Path::new(layer))?;
             fs::remove_file(&path)?;
         }
@@ -122,7 +122,7 @@ pub fn missing(folder: &Path, wanted: &[Digest]) -> Vec<Digest> {
     wanted.iter().filter(|digest| !path(folder, digest).exists()).copied().collect()
 }
 
-/// Deletes all layers that are not in `keep`, and what interrupted processes have left.
+/// Deletes all layers that are not in `keep`, and anything left behind by interrupted processes.
 ///
 /// # Errors
 /// Some layers cannot be deleted.
@@ -188,7 +188,7 @@ fn open_up(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts the process that unpacks the layer from this connection, and waits for its end.
+/// Starts a process that unpacks the layer arriving on this connection, and waits for it to exit.
 ///
 /// # Errors
 /// The connection broke, or the process cannot be started.

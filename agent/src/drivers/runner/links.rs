@@ -32,12 +32,12 @@ use std::{
     time::Duration,
 };
 
-/// How many connections to a port may wait until `discod links` accepts them.
+/// How many connections to a port may be queued for `discod links` to accept.
 const WAITING_MAX: i32 = 512;
-/// How long a task may take to accept a connection of `disco forward`.
+/// How long a task may take to accept a connection from `disco forward`.
 const ACCEPTED: Duration = Duration::from_secs(3);
 
-/// The command that starts `discod links`, unless it runs already. The command ends as soon as that process listens on its socket.
+/// The command that starts `discod links`, unless it is already running. The command ends as soon as that process listens on its socket.
 ///
 /// `folder`: the daemon's data dir. `runner`: the runner's socket.
 pub fn command(program: &Path, folder: &Path, runner: &Path) -> Command {
@@ -146,7 +146,7 @@ fn address_of(task: Option<TaskFile>) -> LinkAnswer {
         None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
         Some(network) => match network.own {
             Some(address) => LinkAnswer::Address(address),
-            None => LinkAnswer::Refused("an earlier release has started the task: restart its service".into()),
+            None => LinkAnswer::Refused("the task was started by an earlier release: restart its service".into()),
         },
     }
 }

@@ -18,7 +18,7 @@ use std::{
 /// program is noticed with little delay, and polling costs little for a program that runs for days.
 const LOOK_MIN: Duration = Duration::from_millis(100);
 const LOOK_MAX: Duration = Duration::from_secs(5);
-/// Each change becomes an entry in the cluster's log. So after this many changes, the runner looks only every `LOOK_MAX`, because the
+/// Each change becomes an entry in the cluster's log. So after this many changes, the runner polls only every `LOOK_MAX`, because the
 /// program may open and close ports all the time.
 const QUICK_CHANGES: u32 = 50;
 
@@ -43,7 +43,7 @@ pub async fn watch(pid: u32, report: impl Fn(Vec<u16>)) {
     }
 }
 
-/// The TCP ports on which programs listen in the network namespace of this process. Ports at loopback addresses do not count: they are
+/// The TCP ports on which programs listen in the network namespace of process `pid`. Ports at loopback addresses do not count: they are
 /// only for programs in the same container.
 pub fn ports_of(pid: u32) -> io::Result<Vec<u16>> {
     if syscall::effective_uid() == 0 {

@@ -35,7 +35,7 @@ pub enum Message {
     Left {
         connection: u64,
     },
-    /// The runner unpacks a layer of an image or works on a volume, and must not end meanwhile. `ExecOver` follows.
+    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile. `ExecOver` follows.
     Unpacking,
     /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
@@ -49,11 +49,11 @@ pub enum Message {
         call: u64,
         built: Result<(), String>,
     },
-    /// Asks for the records of the tasks that run.
+    /// Asks for the records of the running tasks.
     Running {
         answer: Sender<Vec<TaskFile>>,
     },
-    /// Pauses the tasks that use the volume with this number while it is copied, or resumes them. The answer is whether all of them
+    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of them
     /// were paused.
     Hold {
         volume: u64,
@@ -81,9 +81,9 @@ pub enum Message {
     Linked(TaskNumber),
     /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
     Checked(TaskNumber, Option<String>),
-    /// How much of this task's output is missing in its log, in total.
+    /// How much of this task's output is missing from its log, in total.
     Lost(TaskNumber, Lost),
-    /// Sent some seconds after the runner had nothing left to run. If the number of starts has changed since, the runner has had new work
+    /// Sent a few seconds after the runner became idle. If the number of starts has changed since, the runner has had new work
     /// and ignores the message.
     Idle {
         starts: u64,

@@ -129,7 +129,7 @@ pub struct Prepared {
     asker: Option<UnixStream>,
     /// The descriptors that the previous program used to move the tasks' output.
     former_output: Vec<OwnedFd>,
-    /// The processes, other than tasks, that the previous program started and did not reap.
+    /// The child processes, other than tasks, that the previous program started and did not reap.
     children: Vec<u32>,
 }
 
@@ -217,7 +217,7 @@ impl Prepared {
             log::error!("cannot delete damaged layers of images: {error}");
         }
         if let Err(error) = copying::resume_all(folder.clone()).await {
-            log::error!("cannot let the tasks continue that were paused for a copy: {error}");
+            log::error!("cannot resume the tasks that were paused for a copy: {error}");
         }
         let lease = lease::NodeLease::read(&folder);
         let tasks = Tasks::open(folder, node)?;
@@ -253,7 +253,7 @@ async fn accept(listener: &Async<UnixListener>, daemon: u32, layers: Arc<Path>, 
             Ok((stream, _)) => stream,
             // For example, no file descriptor is free. The runner must not end because of such an error: the tasks need it.
             Err(error) => {
-                log::warn!("cannot accept a connection of the daemon: {error}");
+                log::warn!("cannot accept a connection from the daemon: {error}");
                 async_io::Timer::after(ACCEPT_AGAIN).await;
                 continue;
             }
@@ -342,11 +342,11 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
     if let Err(error) = served
         && error.kind() != ErrorKind::ConnectionReset
     {
-        log::warn!("a connection of the daemon broke: {error}");
+        log::warn!("a connection from the daemon broke: {error}");
     }
 }
 
-/// Adds the layers that running tasks use.
+/// Returns `keep` plus the layers that are in use by running tasks.
 async fn with_used(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;

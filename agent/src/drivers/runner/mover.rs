@@ -32,7 +32,7 @@ const PIECE: usize = 64 * 1024;
 /// After a pass that moved fewer bytes than this, the mover waits for a moment. So one pass handles many small writes together.
 const FEW: usize = 16 * 1024;
 const REST: Duration = Duration::from_millis(1);
-/// How long after new output the mover records the time and the log's new length.
+/// The delay between receiving new output and recording the time and the log's new length.
 const LOOK_AFTER: Duration = Duration::from_millis(200);
 
 /// The hidden command `discod __mover`. Descriptor 3 is the socket to the runner.
@@ -223,8 +223,8 @@ impl Mover {
         Ok(true)
     }
 
-    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. Then this waits until the runner has stopped
-    /// discarding.
+    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. In that case, this function waits until the runner has
+    /// stopped discarding.
     fn disk_answered(&mut self) -> io::Result<Alive> {
         if self.alarm.stop()? { self.report_ready() } else { Ok(true) }
     }
@@ -288,9 +288,9 @@ struct Source {
     length: u64,
     /// The log has grown since this time, and its length was not recorded yet.
     grown: Option<Instant>,
-    /// Output that is missing in the log, and that no line in the log mentions yet.
+    /// Output that is missing from the log, and has not been noted there yet.
     lost: Lost,
-    /// All output that is missing in the log, and how much of it was reported to the runner.
+    /// All output that is missing from the log, and how much of it was reported to the runner.
     lost_in_total: Lost,
     lost_reported: Lost,
     ended: bool,

@@ -153,8 +153,8 @@ impl Output {
         Some(scope.folder())
     }
 
-    /// Whether the runner may replace its program now. That is the case if the mover has every pipe, and has been told about all discarded
-    /// output.
+    /// Whether the runner may replace its program now. That is the case if the mover has received every pipe, and has been told about all
+    /// discarded output.
     pub fn is_settled(&self) -> bool {
         let pipes = self.pipes();
         let is_known = |pipe: &Pipe| pipe.attended && pipe.lost.bytes == 0;
@@ -221,7 +221,7 @@ impl Output {
             }
             scope_failures = 0;
             failures = if self.is_heard.load(Ordering::Relaxed) { 0 } else { (failures + 1).min(FAILURES_MAX) };
-            log::warn!("the process that moves the tasks' output has ended and is started again: {why}");
+            log::warn!("the process that moves the tasks' output has ended and will be restarted: {why}");
             // While no mover runs, discard output from full pipes, so that no task is blocked.
             for _ in 0..1 << failures {
                 async_io::Timer::after(RESTART_AFTER).await;

@@ -61,7 +61,7 @@ pub enum FromMover {
     /// No process has this pipe open any more, and all output is in the log.
     #[n(1)]
     Ended(#[n(0)] u64),
-    /// How much of this pipe's output is missing in the log, in total.
+    /// How much of this pipe's output is missing from the log, in total.
     #[n(2)]
     Lost {
         #[n(0)]
@@ -71,7 +71,7 @@ pub enum FromMover {
     },
 }
 
-/// An amount of output that is missing in a log.
+/// An amount of output that is missing from a log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Lost {
     #[n(0)]

@@ -3,7 +3,8 @@
 //! The freezer of the task's cgroup stops all its processes, and they cannot detect this. Without a cgroup, the task's process group gets
 //! SIGSTOP, which reaches only the processes that did not leave that group. To resume, we undo both: thaw the cgroup and send SIGCONT.
 //!
-//! Rules of the kernel (Documentation/admin-guide/cgroup-v2.rst): `cgroup.freeze` takes 1 and 0; a frozen group can still be killed.
+//! According to the kernel's Documentation/admin-guide/cgroup-v2.rst, `cgroup.freeze` accepts 1 and 0, and a frozen group can still be
+//! killed.
 
 use super::cgroup::EXEC;
 use crate::drivers::syscall::{self, SIGCONT, SIGSTOP};

@@ -118,7 +118,7 @@ mod tests {
         let (reader, mut writer) = make(&path, None).expect("a pipe");
         let mut file = tempfile::tempfile().expect("a temporary file");
         assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), Taken::Nothing);
-        // Opens the pipe in the same way as `echo two >/dev/stderr`.
+        // Open the pipe in the same way as `echo two >/dev/stderr`.
         let mut again = OpenOptions::new().write(true).truncate(true).open(&path).expect("it can be opened again");
         writer.write_all(b"one\n").and_then(|()| again.write_all(b"two\n")).expect("there is room");
         assert!(!is_half_full(&reader));

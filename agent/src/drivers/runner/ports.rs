@@ -41,8 +41,8 @@ impl Bound {
 }
 
 /// Maps each port that the service declares to a port of the node. `address` returns the IP address to bind for a port. If the declaration
-/// sets a public port, that port is used. Otherwise the task keeps the port that it had in its previous run (`before`) if that port is
-/// still free, or else gets any free port.
+/// sets a public port, that port is used. Otherwise the task keeps the port from its previous run (`before`). If there is none, or it is no
+/// longer free, the task gets any free port.
 ///
 /// # Errors
 /// A public port is taken, or no port is free. The message is meant for the user.

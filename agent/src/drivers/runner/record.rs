@@ -63,7 +63,7 @@ pub struct TaskFile {
     /// The id of the call that started the task. If the daemon repeats the call, the runner recognizes the id and starts no second process.
     #[n(9)]
     pub call: Option<u64>,
-    /// Why the task has failed, if its exit code does not say so.
+    /// Why the task failed, if its exit code does not show the reason.
     #[n(10)]
     pub failure: Option<String>,
     /// The configuration of its image, if it is a container.
@@ -149,7 +149,7 @@ pub struct Found {
 #[derive(Clone, Debug)]
 pub struct Tasks {
     path: PathBuf,
-    /// Records of nodes other than this one are moved aside. `None`: accept the records of any node.
+    /// The node whose records are expected here. Records of other nodes are moved aside. `None`: accept the records of any node.
     node: Option<NodeId>,
 }
 

@@ -42,9 +42,9 @@ use std::{
 pub const FORM: &str = "renewal 1\n";
 /// The command-line option that the new program gets. Its value lists the numbers of the inherited file descriptors.
 pub const ARGUMENT: &str = "--renewed";
-/// How long the new program may take until it has found all tasks.
+/// How long the new program may take to find all tasks.
 const ANSWERS_WITHIN_S: u32 = 20;
-/// How long to wait for a task that is just ending, and for a mover that is just starting. Meanwhile, no task starts or stops.
+/// How long to wait for a task that is still ending, and for a mover that is still starting. Meanwhile, no task starts or stops.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
@@ -102,7 +102,7 @@ impl Wish {
     /// Returns only on failure. `Ok` contains the error of execve(2), and `Err` means that a descriptor could not be duplicated.
     fn execute(&self, lock: &File, listener: &Async<UnixListener>, output: &[OwnedFd]) -> io::Result<io::Error> {
         let first = [lock.as_fd(), listener.as_fd(), self.asker.as_fd()];
-        // Unlike the originals, the duplicates stay open over execve(2).
+        // Unlike the originals, the duplicates stay open across execve(2).
         let kept = first.into_iter().chain(output.iter().map(AsFd::as_fd)).map(rustix::io::dup);
         let kept: Vec<OwnedFd> = kept.collect::<Result<_, _>>()?;
         let numbers = kept.iter().map(|descriptor| descriptor.as_raw_fd().to_string()).collect::<Vec<_>>().join(",");

@@ -1,4 +1,4 @@
-//! What the runner knows about a task that runs.
+//! What the runner knows about a running task.
 
 use super::{check::Checks, pause, ports::Reserved, record::TaskFile, watch::StopWish};
 use crate::{
@@ -15,8 +15,8 @@ pub(super) struct Running {
     pub pid: u32,
     pub cgroup: Option<String>,
     pub stop: Sender<StopWish>,
-    /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program starts only
-    /// then.
+    /// A message on this channel reports that the task's links (its connections to other services) are open. The task's program waits for
+    /// that message before it starts.
     pub linked: Sender<()>,
     /// `None`: the task has no health check.
     pub checks: Option<Checks>,
@@ -30,7 +30,7 @@ pub(super) struct Running {
     is_copied: bool,
     /// Whether `disco exec` or `disco run` has asked to run a program in the task's environment.
     pub used: bool,
-    /// The task's program has begun. Before that, a container still has the node's root file system.
+    /// The task's program has started. Until then, a container still has the node's root file system.
     pub has_begun: bool,
     _reserved: Reserved,
 }

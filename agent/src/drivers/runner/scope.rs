@@ -41,7 +41,7 @@ impl Scope {
 
     pub fn refuse(&self, why: &io::Error) {
         self.refused.store(true, Ordering::Relaxed);
-        log::warn!("the service manager does not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
+        log::warn!("the service manager did not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
     }
 
     /// Returns a `systemd-run` command that creates the scope and runs a program in it as the user `uid`. The caller appends the program
@@ -57,7 +57,7 @@ impl Scope {
     /// Moves a process of ours into the scope.
     ///
     /// # Errors
-    /// The scope or the process does not exist any more.
+    /// The scope or the process no longer exists.
     pub fn take_in(&self, pid: u32) -> io::Result<()> {
         let leaf = self.folder.join(cgroup::OWN_LEAF);
         fs::create_dir_all(&leaf)?;

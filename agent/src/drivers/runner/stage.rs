@@ -40,7 +40,7 @@ pub struct Means {
     pub lease: Arc<NodeLease>,
 }
 
-/// What to start, and how often it was started before.
+/// The task to start, and how many times it was started before.
 #[derive(Debug)]
 pub struct Request {
     pub order: TaskOrder,
@@ -53,7 +53,7 @@ pub struct Request {
     pub image: Option<Box<ImageConfig>>,
 }
 
-/// A program that has a process and a record.
+/// A task whose process has been forked and whose record has been written.
 #[derive(Debug)]
 pub struct Started {
     pub task: TaskFile,
@@ -166,8 +166,8 @@ impl Stage {
     }
 }
 
-/// Forks the child into its cgroup. If the kernel refuses the cgroup, `cgroup` becomes `None`, and the child is forked without it. But on a
-/// node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
+/// Forks the child into its cgroup. If the kernel refuses to put it there, `cgroup` becomes `None`, and the child runs without a cgroup.
+/// But on a node where cgroups enforce the limits of tasks (`can_limit`), the function returns an error instead.
 pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, can_limit: bool) -> Result<HeldChild, String> {
     if let Some(group) = cgroup.as_deref().and_then(|path| File::open(path).ok())
         && let Ok(child) = HeldChild::fork(program, stdio, Some(&group))
@@ -213,7 +213,7 @@ fn without_cgroups(spec: &ServiceSpec) -> String {
 /// shows that they are not processes of the task itself.
 pub const BESIDE: &str = "DISCO_EXEC=yes";
 
-/// Returns the environment variables that identify a task's processes, both for administrators and for the module `sweep`. Variables from
+/// Returns the environment variables by which administrators and the `sweep` module recognize a task's processes. Variables from
 /// other sources must not override them.
 pub fn marks(node: &NodeInfo, order: &TaskOrder) -> [(&'static str, String); 5] {
     [

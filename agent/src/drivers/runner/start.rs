@@ -37,7 +37,7 @@ const WAITING: [&str; 2] = ["sleep", "2147483647"];
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 
 /// Starts a task's program. Blocks the thread until the record is on the disk and exec has succeeded or failed. If the result contains a
-/// `Building`, the program does not run yet, and the caller starts it with `Building::finish`.
+/// `Building`, the program is not running yet, and the caller starts it with `Building::finish`.
 ///
 /// # Errors
 /// The program could not be started. The error is a message for the user. No process of the task is left running.
@@ -134,7 +134,7 @@ pub(super) fn environment(
         set(name, value.clone());
     }
     for (name, secret) in order.spec.env_secrets.iter().flatten() {
-        // The core starts a task only with all its secrets, and only text can be in a variable.
+        // The core starts a task only when all its secrets are available, and a variable can hold only text.
         set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned());
     }
     for (declared, port) in ports {

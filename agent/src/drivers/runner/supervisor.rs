@@ -43,8 +43,8 @@ use std::{
     time::Duration,
 };
 
-/// A runner that the daemon has started ends after this time without tasks, or at once if the daemon is gone too. The daemon starts a new
-/// runner for the next task.
+/// If the daemon started this runner, the runner exits after this long without tasks, or at once if the daemon is gone too. The daemon
+/// starts a new runner for the next task.
 const IDLE: Duration = Duration::from_secs(10);
 /// `disco run` first creates a task and then starts the user's program in it. If no program is started within this time, the task is
 /// killed.
@@ -78,7 +78,7 @@ pub struct Supervisor {
     renewal: Option<Wish>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
+    /// Set if a daemon has connected with a different node id than this runner's tasks have. The runner then ends as soon as its tasks have
     /// ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
@@ -104,7 +104,7 @@ impl Supervisor {
         }
     }
 
-    /// Carries out messages. Call `adopt` before you call this for the first time.
+    /// Handles incoming messages. Call `adopt` before the first call to this function.
     pub async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
         while let Some(message) = message::next(messages).await {
             match message {
@@ -147,7 +147,8 @@ impl Supervisor {
                 }
                 Message::Renew(wish) => {
                     self.renewal = Some(wish);
-                    // This ends the programs of `disco exec`: the runner's next program cannot forward their input and output.
+                    // This ends the programs of `disco exec`: once the runner's program is replaced, it can no longer forward their input
+                    // and output.
                     self.beside_over = async_channel::bounded(1);
                     self.send_later(RENEWS_WITHIN, Message::RenewalLate);
                 }
@@ -289,7 +290,7 @@ impl Supervisor {
             for task in known {
                 self.forget(task.number()).await;
             }
-            // Dropping `daemon` ends the connection. The daemon connects again and again, until this runner has ended and a new one can
+            // Dropping `daemon` ends the connection. The daemon keeps reconnecting until this runner has ended and a new one can
             // start.
             return;
         }
@@ -341,7 +342,7 @@ impl Supervisor {
     async fn start(&mut self, request: Request) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {
-            // The task runs already. Never start a second copy of it: report the running one.
+            // The task is already running. Never start a second copy of it: report the running one.
             self.tell(number, running.up(true));
             return true;
         }
@@ -488,7 +489,7 @@ impl Supervisor {
         self.reply(Reply::Task { number, event });
     }
 
-    /// If no daemon is connected, the reply can be dropped: the next daemon gets the state of every task.
+    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the state of every task.
     fn reply(&self, reply: Reply) {
         if let Some(daemon) = &self.daemon {
             let _ = daemon.replies.try_send(reply);

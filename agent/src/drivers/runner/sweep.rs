@@ -1,8 +1,8 @@
 //! Finds and ends all processes of a task.
 //!
-//! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for three kinds of processes. The first kind is
-//! in the task's session. We rely on the session id only while it cannot have been reused. The second kind has the task's values of
-//! `DISCO_TASK` and `DISCO_NODE`, two environment variables that all descendants of the task inherit. The third kind runs in the task's
+//! If the task has a cgroup, the cgroup lists all its processes. Otherwise we search /proc for three kinds of processes. First, processes
+//! in the task's session; we rely on the session id only while it cannot have been reused. Second, processes with the task's values of
+//! `DISCO_TASK` and `DISCO_NODE`, two environment variables that all descendants of the task inherit. Third, processes in the task's
 //! container.
 
 use super::{cgroup, record::TaskFile, stage::BESIDE};
@@ -27,7 +27,7 @@ const ENVIRONMENT_BYTES_MAX: u64 = 2 << 20;
 const LOOK_AGAIN: Duration = Duration::from_millis(2);
 
 /// Kills all remaining processes of a task and waits until they are gone. Set `leader_held` if the task's first process is alive or not
-/// reaped yet. The task's session and process group have the id of that process, so this id then cannot have been reused. This function
+/// reaped yet. In that case its pid, which is also the id of the task's session and process group, cannot have been reused. This function
 /// blocks the calling thread.
 ///
 /// # Errors
@@ -62,7 +62,7 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
 }
 
-/// Kills what is left of the task's last run, before the task starts again. Otherwise two copies would write to the same files. If the
+/// Before the task starts again, kills what is left of its previous run. Otherwise two copies would write to the same files. If the
 /// first process has ended and the cgroup is empty, this function does not search further. It blocks the calling thread.
 ///
 /// # Errors
@@ -94,7 +94,7 @@ pub fn living(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>>
 /// Sends a signal to those of `processes` that are not in the process group `except`.
 pub fn signal_each(processes: &[(u32, u64)], signal: i32, except: Option<u32>) {
     for (pid, started) in processes.iter().filter(|(pid, _)| except.is_none_or(|group| process::group_of(*pid) != Some(group))) {
-        // A process that ends right now needs no signal.
+        // A process that has just ended needs no signal.
         if let Ok(Some(process)) = ProcessHandle::open(*pid, *started) {
             let _ = process.signal(signal);
         }

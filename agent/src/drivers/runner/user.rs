@@ -14,7 +14,7 @@ use std::{fs, io, ops::RangeInclusive};
 pub enum Users {
     /// Tasks run as the user of this process. If that user is root, a service can choose another user with `user` in its declaration.
     Ours,
-    /// The tasks of each service have a user of their own, so that they can neither read nor disturb the daemon or other services.
+    /// Each service has its own user, so that its tasks cannot read the data of the daemon or of other services, or interfere with them.
     OnePerService {
         /// The daemon's user. Tasks never run as this user.
         daemon: User,
@@ -34,10 +34,9 @@ impl Users {
             Some(user) if user.identity.uid == daemon.identity.uid => {
                 Err(format!("user `{}` runs the node itself, and may read the cluster's keys: choose another user", user.name))
             }
-            Some(user) if PEOPLE.contains(&user.identity.uid) => Err(format!(
-                "user `{}` is the account of a person, who may be allowed to become root: choose the user of a service",
-                user.name
-            )),
+            Some(user) if PEOPLE.contains(&user.identity.uid) => {
+                Err(format!("user `{}` is a login account, which may be allowed to become root: choose a system account", user.name))
+            }
             Some(user) => match user.power() {
                 Some(group) => Err(format!("user `{}` is in group `{group}` and can become root: choose another user", user.name)),
                 None => Ok(Some(user)),
@@ -183,6 +182,6 @@ mod tests {
         let identity = Identity { uid: 33, gid: 33, groups: vec![33, 50] };
         let web = User { name: "web".into(), home: "/var/www".into(), identity: identity.clone(), groups: Vec::new() };
         assert_eq!(web.to_become(0), Some(identity));
-        assert_eq!(web.to_become(33), None, "it is web already");
+        assert_eq!(web.to_become(33), None, "the process already runs as `web`");
     }
 }

@@ -21,7 +21,7 @@ use std::{
     sync::Arc,
 };
 
-/// The flag of clone(2) with which a new process begins in a user namespace of its own.
+/// The clone(2) flag that starts a new process in its own user namespace.
 pub const NEW_USER: i32 = libc::CLONE_NEWUSER;
 
 /// For user ids and for group ids: the file that lists the ranges, the option of usermod(8) that adds a range, and the program that writes
@@ -70,7 +70,7 @@ impl Ids {
         let table = |kind: Kind, own| {
             let ranges = kind.ranges(&name, uid)?;
             let program = find_program(kind.program).ok_or_else(|| {
-                format!("the program `{}` is missing, without which only root can run containers: `sudo apt install uidmap`", kind.program)
+                format!("the program `{}` is missing, so only root can run containers: `sudo apt install uidmap`", kind.program)
             })?;
             Ok::<_, String>((kind, program, table(own, &ranges)))
         };
@@ -112,7 +112,7 @@ impl Kind {
         }
         let first = first_free(&text);
         Err(format!(
-            "{} gives the user `{name}` no {IDS_MIN} ids, without which only root can run containers: \
+            "{} gives the user `{name}` fewer than {IDS_MIN} ids, so only root can run containers: \
              `sudo usermod {} {first}-{} {name}`",
             self.file,
             self.option,
@@ -200,7 +200,7 @@ pub fn become_root() -> io::Result<()> {
     if status == Some(Status::Code(0)) { Ok(()) } else { Err(io::Error::other("cannot get the ids of /etc/subuid and /etc/subgid")) }
 }
 
-/// Deletes a folder, even if files in it belong to the ids of /etc/subuid. Does nothing if there is no such folder.
+/// Deletes a folder, even if files in it are owned by ids from /etc/subuid. Does nothing if there is no such folder.
 ///
 /// # Errors
 /// As `std::fs::remove_dir_all`, or as [`map`].

@@ -1,4 +1,4 @@
-//! Works on the data of volumes without starting a container: measures it, deletes it, copies it, or imports new data.
+//! Measures, deletes, copies or imports the data of a volume, without starting a container.
 
 use super::{
     container::volumes,

@@ -38,10 +38,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause between two tries to end a task's remaining processes.
+/// The pause between two attempts to end a task's remaining processes.
 const SWEEP_AGAIN: Duration = Duration::from_secs(5);
-/// While a task ends, we search again and again for its remaining processes. These are the first pause between two searches, and the
-/// longest one.
+/// While a task ends, we search repeatedly for its remaining processes. These are the initial and the maximum pause between two searches.
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
 /// If the first process of a container does not handle the stop signal, we kill it after the container's other processes have ended. This
@@ -103,7 +102,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// Resumes a stop that an earlier runner, or this runner's previous program, has begun.
+    /// Resumes a stop that was begun by an earlier runner, or by this runner before its program was replaced.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
         let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
@@ -241,7 +240,8 @@ impl Watched {
                 sweep::signal_each(&others, signal, None);
                 signalled = true;
             }
-            // Return if the time is over, the process has ended, or there is another request. The caller detects and handles each case.
+            // Return if the deadline has passed, the process has ended, or there is another request. The caller detects and handles each
+            // case.
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if over || process.get_ref().wait(Duration::ZERO).unwrap_or(true) || !self.wishes.is_empty() {
                 return;
@@ -289,8 +289,8 @@ impl Watched {
         }
     }
 
-    /// After the first process has ended, gives the task's other processes time to end. Sends the stop signal to each process that has not
-    /// yet received it as a member of the first process's process group.
+    /// After the first process has ended, gives the task's other processes time to end. Sends the stop signal to each of them, except those
+    /// that already received it through the task's process group.
     async fn other_processes(&self, stop: &mut Stop) {
         let mut wish = self.declared_stop();
         let mut signalled = BTreeSet::new();
@@ -322,8 +322,7 @@ impl Watched {
     }
 
     /// Kills the remaining processes, reaps the task and records how it ended. Repeats this until no process is left, however long that
-    /// takes. The reason: after a task is reported as ended, the cluster starts it again, and the remaining processes would run beside the
-    /// new copy.
+    /// takes. Once a task is reported as ended, the cluster starts it again, and any remaining processes would run alongside the new copy.
     async fn finish(&self, seen: Option<Exit>) -> TaskEvent {
         loop {
             let (mut task, tasks, cgroups, is_child) = (self.task.clone(), self.tasks.clone(), self.cgroups.clone(), self.is_child);

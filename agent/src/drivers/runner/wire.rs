@@ -1,4 +1,4 @@
-//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by its length in four bytes.
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by a four-byte length.
 //!
 //! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
 //! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
@@ -38,7 +38,7 @@ pub struct NodeInfo {
     /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
     #[n(3)]
     pub cluster: ClusterId,
-    /// The path of the device that has all volumes of this node. `None`: they are on the disk of the runner's folder.
+    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
     #[n(12)]
     pub volumes_device: Option<String>,
 }
@@ -94,7 +94,7 @@ pub struct TaskUsage {
 pub enum ExecInput {
     #[n(0)]
     Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// The program's standard input ends.
+    /// Closes the program's standard input.
     #[n(1)]
     End,
     #[n(2)]
@@ -106,7 +106,7 @@ pub enum ExecInput {
 pub enum ExecOutput {
     #[n(0)]
     Started,
-    /// The reason why the program does not run, as a message for the user.
+    /// The reason why the program was not started, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
     #[n(2)]
@@ -190,7 +190,7 @@ pub enum Request {
         number: u64,
         #[n(3)]
         work: VolumeWork,
-        /// For [`VolumeWork::Fill`]: the most bytes that the new volume may take.
+        /// For [`VolumeWork::Fill`]: the maximum size of the new volume, in bytes.
         #[n(12)]
         size: Option<u64>,
         /// See [`NodeInfo::volumes_device`].
@@ -232,7 +232,7 @@ pub struct VolumeData {
     /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
     #[n(1)]
     pub exists: bool,
-    /// How much of the disk the files take.
+    /// How much disk space the files use.
     #[n(2)]
     pub bytes: u64,
     #[n(3)]
@@ -340,7 +340,7 @@ pub enum Renewal {
     /// The new program sends this when it has found all tasks.
     #[n(0)]
     Done,
-    /// The reason why the runner keeps its program, as a message for the user.
+    /// The reason why the runner's program was not replaced, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
 }
@@ -403,7 +403,7 @@ pub async fn send<T: Encode<()>>(stream: &mut (impl AsyncWrite + Unpin), message
 /// Encodes a message and puts its length in front.
 ///
 /// # Errors
-/// The message has 4 GiB or more.
+/// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
     let bytes = codec::encode(message);
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
@@ -432,7 +432,7 @@ pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
     }
     let length = u32::from_le_bytes(length) as usize;
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes")));
+        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;

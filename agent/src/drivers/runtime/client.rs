@@ -51,7 +51,7 @@ pub(super) struct Client {
     report: Report,
     logs: Arc<Logs>,
     fetches: Arc<Fetches>,
-    /// Every task that the runner may know, and whether it ran when last reported.
+    /// Every task that the runner may know, and whether it was running when last reported.
     known: BTreeMap<TaskNumber, bool>,
     /// Calls that the runner has not confirmed yet, by their ids.
     open: BTreeMap<u64, TaskCall>,
@@ -68,7 +68,7 @@ pub(super) struct Client {
 enum Over {
     /// The connection ended. This need not be an error: a runner without tasks ends by itself.
     Broken,
-    /// The daemon stops.
+    /// The daemon is stopping.
     Stopped,
 }
 
@@ -154,7 +154,7 @@ impl Client {
             end_recorded(&tasks, FORMER_PATIENCE)?;
             delete_except_volumes(&tasks)
         };
-        // Try until this succeeds: the tasks' new copies must not run beside the old ones.
+        // Retry until this succeeds: the tasks' new copies must not run alongside the old ones.
         while let Err(error) = helpers::unblock(end.clone()).await {
             log::error!("cannot end the tasks that an earlier release has started: {error}");
             async_io::Timer::after(FORMER_AGAIN).await;
@@ -243,7 +243,7 @@ impl Client {
         wire::send(writer, &Request::Call { id, call, image }).await
     }
 
-    /// Receives the state of all tasks. `false`: the connection ended before the last one.
+    /// Receives the state of all tasks. `false`: the connection ended before all tasks were reported.
     async fn learn(&mut self, replies: &Receiver<Reply>) -> bool {
         let (mut orders, mut states) = (Vec::new(), BTreeMap::new());
         loop {

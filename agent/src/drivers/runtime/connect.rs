@@ -1,4 +1,4 @@
-//! Connects to the runner, and starts it if it does not run.
+//! Connects to the runner, and starts it if it is not running.
 
 use super::Place;
 use crate::{

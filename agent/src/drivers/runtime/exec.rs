@@ -53,7 +53,7 @@ impl RunnerHandle {
         &self.runner
     }
 
-    /// Returns once the program runs. `None`: `EXECS_MAX` programs run already.
+    /// Returns once the program has started. `None`: `EXECS_MAX` programs are already running.
     ///
     /// # Errors
     /// `InvalidInput`: the program cannot run, and the message tells the user why. Other errors: the runner does not answer.
@@ -70,7 +70,7 @@ impl RunnerHandle {
 }
 
 impl RunnerHandle {
-    /// The memory and processor time that this node's tasks use. If no runner runs, there are no tasks either.
+    /// The memory and processor time that this node's tasks use. If the runner is not running, there are no tasks either.
     ///
     /// # Errors
     /// The runner does not answer.

@@ -27,7 +27,7 @@ use std::{
     time::Duration,
 };
 
-/// The minimum time for which an image is kept after the last task that used it, so that a rollback need not fetch it again.
+/// The minimum time for which an image is kept after its last use by a task, so that a rollback need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// Progress is reported in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
@@ -49,7 +49,7 @@ impl Fetches {
 
     /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If
     /// `version` is set, the image is fetched in advance for that upcoming version of the task's service, not for the task itself. `files`
-    /// lists additional images that the container needs, which hold files from the folder of cluster.js.
+    /// lists additional images that the container needs; they hold files from the folder of cluster.js.
     pub fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,

@@ -1,6 +1,6 @@
-//! Moves logs that earlier releases kept beside the tasks' records (`tasks/<number>/log`) to the folder for logs.
+//! Earlier releases kept logs next to the tasks' records (`tasks/<number>/log`). This module moves them to the log folder.
 //!
-//! A task that such a release started writes to its log directly. The task has the file open, so it keeps writing to the file after the
+//! A task started by such a release writes to its log directly. The task has the file open, so it keeps writing to the file after the
 //! move.
 
 use crate::drivers::{runner::record, task_logs::folder_name};

@@ -32,8 +32,8 @@ pub enum Renewed {
     NoRunner,
 }
 
-/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns that program's digest. It runs
-/// on a helper thread, because its first call has to hash the file.
+/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns that program's digest. `own`
+/// runs on a helper thread, because its first call has to hash the file.
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.

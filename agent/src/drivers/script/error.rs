@@ -27,7 +27,7 @@ impl fmt::Display for Place {
 pub enum ScriptError {
     #[error("cannot start the script executor {exe}")]
     Start { exe: String, source: io::Error },
-    /// The script's own exception, a syntax error, or a file that can't be read.
+    /// An exception thrown by the script, a syntax error, or a file that can't be read.
     /// `stack`: lines like `    at name (file:line:column)`; may be empty.
     #[error("{place} failed: {message}{}{stack}", if stack.is_empty() { "" } else { "\n" })]
     Failed { place: Place, message: String, stack: String },

@@ -46,7 +46,8 @@ pub struct Home {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Arg {
     Json(Value),
-    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which substitutes it.
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which puts it in place of this
+    /// value.
     Handle,
 }
 
@@ -86,7 +87,7 @@ pub enum ToChild {
     Load { file: String, mode: Mode },
     /// Call this target. The answer is `Done` or `Failed`.
     Call { target: Target, args: Vec<Arg>, mode: Mode },
-    /// The answer to `Operation` of the same id.
+    /// The answer to the `Operation` with the same id.
     Answer { id: u64, result: Result<Value, String> },
 }
 
@@ -95,9 +96,9 @@ pub enum ToChild {
 pub enum ToHost {
     /// The engine is ready and the limits are in force. The child has not loaded a script yet.
     Ready,
-    /// The script runs again.
+    /// The script has resumed running.
     Busy,
-    /// The script can only continue after a timer, the end of one of its own requests, or an answer of the host.
+    /// The script cannot continue until a timer fires, one of its own requests completes, or the host answers.
     Waiting,
     Console {
         level: String,
@@ -183,7 +184,7 @@ impl Decoder {
 fn body_length(length: [u8; 4]) -> io::Result<usize> {
     let length = u32::from_le_bytes(length) as usize;
     if length > SCRIPT_FRAME_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes")));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")));
     }
     Ok(length)
 }

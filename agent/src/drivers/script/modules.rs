@@ -13,8 +13,8 @@ use std::{
 
 use crate::model::limits::SCRIPT_SOURCE_BYTES_MAX;
 
-/// The module with environment variables of `disco apply`: `import { TAG } from "disco/env"`. `disco` writes this module and sends
-/// it with the others.
+/// The module that exports environment variables from the `disco apply` process: `import { TAG } from "disco/env"`. `disco` writes this
+/// module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
 
 /// Whether this is one of Disco's own modules, which are in no folder.

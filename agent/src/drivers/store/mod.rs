@@ -3,7 +3,7 @@
 //!
 //! The rest of the daemon relies on these rules:
 //! - One `Batch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
-//! - Commits have two phases. With redb's cheaper commit, redb would "repair" a damaged newest transaction by going back to
+//! - Commits have two phases. With its cheaper one-phase commit, redb would "repair" a damaged newest transaction by going back to
 //!   the one before, which could undo a vote. With two phases, the damage is reported as an error.
 //! - If the file is missing or does not hold what was written, that is an error: a node that starts again with an empty
 //!   store could vote twice. So `Store::open` first checks every page through `Overlay`, which keeps all writes in memory.
@@ -56,7 +56,7 @@ const PIECE_BYTES: usize = 60 * 1024;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-// The byte after the magic ("god byte" in redb's design.md). Its bit 0 tells which of two commits is the newest.
+// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of the two commits is newer.
 const STATE_AT: u64 = MAGIC.len() as u64;
 /// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums first, before it trusts any of them.
 const STATE_UNCLEAN: u8 = 2;
@@ -111,7 +111,7 @@ impl Store {
     ///
     /// # Errors
     /// `Batch`: the batch would leave a gap in the log. Nothing was written, and the caller has a bug. Any other error: the disk failed,
-    /// and the file holds the state either before or after this batch. After each error, every later call fails too.
+    /// and the file holds the state either before or after this batch. After any error, all later calls fail too.
     pub fn write(&mut self, batch: &Batch) -> Result<(), StoreError> {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });
@@ -270,7 +270,7 @@ fn overlay_of(path: &Path) -> Result<Overlay, StoreError> {
 fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreError> {
     let table_trouble = |e: TableError| match e {
         TableError::Storage(e) => StoreError::engine("read", path, e),
-        // The tables are missing or belong to another program: it is a redb file, but not one of discod.
+        // The tables are missing or belong to another program: it is a redb file, but not one that discod wrote.
         _ => StoreError::Foreign { path: path.into() },
     };
     let read_error = |e: redb::StorageError| StoreError::engine("read", path, e);
@@ -296,7 +296,7 @@ fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreErr
                 data.extend_from_slice(piece.map_err(read_error)?.1.value());
             }
             if data.len() != head.bytes {
-                return Err(StoreError::corrupt(path, format!("its snapshot has {} bytes of {}", data.len(), head.bytes)));
+                return Err(StoreError::corrupt(path, format!("its snapshot has {} bytes instead of {}", data.len(), head.bytes)));
             }
             Some(SnapshotRecord { index: head.index, meta: head.meta.to_vec(), data: Arc::new(data), reset_log: false })
         }

@@ -112,7 +112,7 @@ impl StorageBackend for Overlay {
         for (number, in_page, range) in by_page(offset, data.len()) {
             if !written.pages.contains_key(&number) {
                 if written.pages.len() == PAGES_MAX {
-                    return Err(io::Error::other("checking it would change it"));
+                    return Err(io::Error::other("the repair would change too many pages"));
                 }
                 let mut page = Box::new([0; PAGE as usize]);
                 self.read_below(written.file_len, number * PAGE, &mut page[..])?;

@@ -14,7 +14,7 @@ const WAITING_MAX: usize = 1;
 /// This stack size is enough, because redb's trees are only a few levels deep. Unused stack takes no memory.
 const STACK_BYTES: usize = 512 * 1024;
 
-/// Sends batches to the store's thread. Dropping it waits for all batches that were sent, and closes the store.
+/// Sends batches to the store's thread. Dropping the handle waits until all sent batches are written, and closes the store.
 pub struct StoreHandle {
     jobs: Option<SyncSender<(u64, Batch)>>,
     thread: Option<JoinHandle<()>>,

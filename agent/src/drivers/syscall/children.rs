@@ -10,7 +10,7 @@ use std::{
     process::Command,
 };
 
-/// Settings for a child process that `Command` does not support.
+/// Child process settings that `Command` does not support.
 #[derive(Debug, Default)]
 pub struct ChildSetup {
     /// Becomes descriptor 3 of the child.

@@ -1,4 +1,4 @@
-//! System calls for containers that rustix does not offer.
+//! Container-related system calls that rustix does not offer.
 
 use super::{
     check,

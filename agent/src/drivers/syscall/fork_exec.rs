@@ -136,7 +136,7 @@ impl HeldChild {
     /// The step that failed. The child has then ended.
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
-        let go = self.go.take().expect("only this takes it, and takes self");
+        let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
         // This write fails if the child has already ended. In that case the child may have written the reason to the `failure` pipe.
         let told = (&go).write_all(&[1]);
         let mut report = [0; 5];
@@ -232,7 +232,7 @@ impl Raw<'_> {
             Ok(false) => exit(),
             Ok(true) => {
                 let (path, arguments, environment) = (self.program.path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr());
-                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all older than the fork.
+                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all prepared before the fork.
                 match self.apart {
                     None => unsafe { libc::execve(path, arguments, environment).into() },
                     // SAFETY: as above; an empty path means the descriptor's own file.
@@ -254,7 +254,7 @@ impl Raw<'_> {
     fn prepare(&self) -> Result<bool, Step> {
         let done_call = |step: Step, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
         let done = |step: Step, answer: libc::c_int| done_call(step, answer.into());
-        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory older than the fork.
+        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared before the fork.
         done(Step::Session, unsafe { libc::setsid() })?;
         for (from, to) in self.stdio.into_iter().zip(0..) {
             // SAFETY: as above; std keeps 0 to 2 occupied, so no descriptor of ours has those numbers.
@@ -266,7 +266,7 @@ impl Raw<'_> {
         }
         self.close_others()?;
         if let Some((_, control)) = self.apart {
-            // SAFETY: as above. Without the flag close-on-exec, the program gets the descriptor.
+            // SAFETY: as above. Clearing close-on-exec lets the program inherit the descriptor.
             done(Step::Descriptors, unsafe { libc::fcntl(control, libc::F_SETFD, 0) })?;
         }
         if !self.told_to_go() {

@@ -1,7 +1,7 @@
 //! A minimal init program, which is the first process of a container that has the option `init`. It consists of less than 200 bytes of
 //! machine code and uses no library.
 //!
-//! It reaps all processes that have lost their parent, passes signals on to its child, and ends with the child's exit code. `discod` never
+//! It reaps all orphaned processes, passes signals on to its child, and ends with the child's exit code. `discod` never
 //! runs this code itself, but only stores it as data. `become_init` wraps it in a tiny executable, so the init process needs only a few
 //! pages of memory.
 

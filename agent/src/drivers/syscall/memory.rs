@@ -39,10 +39,10 @@ pub fn trim_allocator() {
     }
 }
 
-/// How much stack below the current frame `release_stack` keeps for the functions that it calls. This is far more than they need.
+/// How many bytes below the current stack frame are kept for the functions that `release_stack` calls. This is far more than they need.
 const STACK_KEPT_BYTES: usize = 16 * 1024;
 
-/// Gives the kernel back those stack pages of the main thread that only earlier, deeper calls have used. Does nothing on other threads.
+/// Releases the main thread's stack pages that were used only by earlier, deeper calls. Does nothing on other threads.
 ///
 /// # Errors
 /// `/proc/self/maps` cannot be read, or madvise(2) failed.
@@ -57,8 +57,8 @@ pub fn release_stack() -> io::Result<()> {
     if end <= stack.start {
         return Ok(());
     }
-    // SAFETY: the stack grows down, so this far below a local variable of the running function, there are only frames of functions that
-    // have returned. A later call or signal handler that needs these pages finds zeros there, and writes before it reads.
+    // SAFETY: the stack grows down, and the range lies far below a local variable of this function, so it holds only frames of functions
+    // that have returned. A later call or signal handler that needs these pages finds zeros there, and writes before it reads.
     check(unsafe { libc::madvise(stack.start as *mut libc::c_void, end - stack.start, libc::MADV_DONTNEED) }).map(drop)
 }
 
@@ -73,7 +73,7 @@ pub fn give_back_memory() {
 /// Size of the blocks of code pages that are mapped again together; see [`release_code_pages`].
 const CODE_CHUNK_BYTES: usize = 16 * 1024;
 
-/// How often a busy node unmaps its code pages. After each time, a few hundred page faults bring back the code that is still in use.
+/// How often a busy node unmaps its code pages. Each time, a few hundred page faults bring back the code that is still in use.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
 /// Unmaps the code and constants of our own binary, because much of it runs once and then not again for a long time. The

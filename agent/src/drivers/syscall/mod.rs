@@ -1,7 +1,7 @@
 //! Wraps Linux features that std does not offer. All `unsafe` code of the crate is in this module.
 //!
-//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` is left where rustix lacks a call, and between fork and exec.
-//! Most functions wrap one kernel or libc call and make no decisions. To review the crate's `unsafe` code, read only this folder
+//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where rustix lacks a call, and between fork and
+//! exec. Most functions wrap one kernel or libc call and make no decisions. To review the crate's `unsafe` code, read only this folder
 //! (`tests/tidy/main.rs` enforces this).
 
 #![allow(unsafe_code)]
@@ -52,7 +52,7 @@ fn check(answer: libc::c_int) -> io::Result<libc::c_int> {
 
 // ---- processes
 
-/// Which of the two processes returned from [`fork`].
+/// Tells the caller of [`fork`] whether it is the parent or the child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fork {
     Parent { child: u32 },
@@ -69,7 +69,7 @@ pub fn fork() -> io::Result<Fork> {
     if threads != 1 {
         return Err(io::Error::other(format!("cannot fork with {threads} threads")));
     }
-    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no lock is held by a thread it lacks.
+    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no other thread can hold a lock.
     match check(unsafe { libc::fork() })? {
         0 => Ok(Fork::Child),
         child => Ok(Fork::Parent { child: child.unsigned_abs() }),
@@ -116,7 +116,7 @@ impl ProcessHandle {
         Ok((process_started(pid) == Some(started)).then_some(handle))
     }
 
-    /// Opens a handle to a child that was not waited for yet, so its pid cannot belong to another process.
+    /// Opens a handle to a child that has not been reaped yet, so its pid cannot belong to another process.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -136,7 +136,7 @@ impl ProcessHandle {
         }
     }
 
-    /// Waits until the process has ended, at most this long. Returns whether it has. The parent need not have reaped it.
+    /// Waits up to `at_most` for the process to end, and returns whether it has ended. The parent need not have reaped it.
     ///
     /// # Errors
     /// As poll(2).
@@ -329,12 +329,12 @@ pub fn ignore_broken_pipes() {
 /// Sets how early the kernel kills this process when memory runs out: from -1000 (never) to 1000 (first).
 ///
 /// # Errors
-/// A lower value than before needs privileges.
+/// Lowering the value needs privileges.
 pub fn set_oom_score(score: i32) -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", score.to_string())
 }
 
-/// Closes every descriptor from `first` up, which the parent may have left open by mistake. Call it before this process
+/// Closes every descriptor from `first` up, in case the parent left some open by mistake. Call it before this process
 /// opens such a descriptor itself.
 ///
 /// # Errors
@@ -424,7 +424,8 @@ pub enum Ready {
     Write,
 }
 
-/// Waits until one of the descriptors is ready or the time is over. Returns which ones are ready. An entry that is `None` is never ready.
+/// Waits until one of the descriptors is ready or the timeout expires. Returns which ones are ready. An entry that is `None` is never
+/// ready.
 ///
 /// # Errors
 /// As poll(2). A signal is not an error: it only ends the wait early.

@@ -1,4 +1,4 @@
-//! Limits the size of logs of tasks that an earlier release started. Such a task writes directly to its log file, not through the runner.
+//! Limits the log size of tasks started by an earlier release. Such a task writes directly to its log file, not through the runner.
 
 use super::file::LogFile;
 use crate::drivers::{helpers, wall_clock::wall_ms};

@@ -19,8 +19,8 @@ use std::{
 /// How many looks are kept. When there are more, every second look of the older half is deleted.
 const LOOKS_MAX: usize = 1024;
 const LOOK_BYTES: usize = 16;
-/// Only this many of the newest bytes are read. This is more than the size to which a log is shortened, because a log may grow a lot
-/// between two looks.
+/// Readers see only this many bytes at the end of the log. This is more than the size to which a log is shortened, because a log may grow a
+/// lot between two looks.
 const WINDOW_BYTES: u64 = 2 * limits::TASK_LOG_BYTES_MAX;
 
 /// One record in `times`: the log's length at one time.

@@ -1,4 +1,4 @@
-//! Reads the logs of a service's tasks on this node as lines, and merges the lines of all tasks in time order.
+//! Reads the logs of a service's tasks on this node line by line, and merges the lines of all tasks in time order.
 //!
 //! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
 //! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
@@ -268,7 +268,7 @@ mod tests {
             }
         }
         assert_eq!(read(folder.path(), 0, 0).1[2].text, b"three");
-        assert_eq!(read(folder.path(), 30, 0).0, 8, "from the line that was unfinished before");
-        assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines are not read");
+        assert_eq!(read(folder.path(), 30, 0).0, 8, "reading must start at the line that was unfinished at the previous look");
+        assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines must not be read");
     }
 }

@@ -26,7 +26,7 @@ use std::{
 
 /// Replaces the `/` of a service's full name, `blog/web`, in file names. No service name contains it.
 const SLASH: char = ':';
-/// How long a reader that follows a log waits before it looks for new lines: the first wait, and the longest wait when no lines come.
+/// The pause between two checks for new lines while following a log: its initial value, and its maximum when no lines arrive.
 const LOOK_FIRST: Duration = Duration::from_millis(50);
 const LOOK_MAX: Duration = Duration::from_millis(400);
 
@@ -58,7 +58,7 @@ impl Logs {
         Arc::new(Logs { folder, followers, turn: Arc::new(Semaphore::new(1)) })
     }
 
-    /// Runs work on the log files on a helper thread, one piece of work at a time.
+    /// Runs `work`, which accesses the log files, on a helper thread. Only one such piece of work runs at a time.
     pub async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let turn = self.turn.acquire_arc().await;
         helpers::unblock(move || {

@@ -109,7 +109,7 @@ fn volume(change: VolumeChange) -> Op {
     Op::Command(Command::Volume(change))
 }
 
-/// Converts a node's report. `from` is the node in the caller's certificate.
+/// Converts a node's report. `from` is the node named in the caller's certificate.
 ///
 /// # Errors
 /// `denied` if the report is for another node, `invalid` if its node id cannot be parsed.

@@ -1,4 +1,4 @@
-//! How a node reports a refusal: a gRPC status, a message for the user, and a stable code for programs in the metadata `disco-code`.
+//! How a node reports a refusal: a gRPC status, a message for the user, and a stable, machine-readable code in the `disco-code` metadata.
 
 use crate::model::{ids::NodeId, query::Answer};
 use tonic::{Code, Status, metadata::MetadataMap, metadata::MetadataValue};
@@ -19,7 +19,7 @@ pub fn invalid(field: &str, value: &str) -> Status {
     refuse("invalid", format!("`{field}` cannot be `{shown}`"))
 }
 
-/// Builds the refusal for an answer of the replica that does not match the request. Only a bug can cause such an answer.
+/// Builds the refusal to send when the replica's answer does not match the request. Only a bug can cause such an answer.
 pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }

@@ -1,4 +1,4 @@
-//! The commands that make, show, change and remove the cluster of a project folder.
+//! The commands that create, show, change and remove a project folder's cluster.
 
 use super::{Command, STALE, Spec, YES, may_have, needs, switch};
 use crate::args::spec::Flag;
@@ -18,7 +18,7 @@ const TAKE_OVER: Flag = Flag {
     value: Some("CLUSTER_ID"),
     choices: &[],
     required: false,
-    help: "take over this cluster, which runs on your machines, but whose project folder is lost",
+    help: "take over a cluster that runs on your machines but has lost its project folder",
 };
 const EJECT: Flag = switch("eject", "write the services of the Compose file as JavaScript, which you can change");
 pub(super) const NO_WAIT: Flag = switch("no-wait", "do not wait until the change is complete");
@@ -30,11 +30,11 @@ pub const SPECS: &[Spec] = &[
         flags: &[
             PROVIDER,
             EJECT,
-            switch("image", "write image/ instead: files for a machine image whose machines form a cluster when they start"),
+            switch("image", "write image/ instead: files for a machine image; machines booted from it form a cluster"),
         ],
         summary: "write the files of a new project",
-        about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. With
-a Compose file of this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token for
+        about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
+name a Compose file in this folder, cluster.js declares its services (docs/compose.md). With --image, writes a new CA, a token for
 workers and a disco.toml for the machine image (docs/membership.md).",
         parse: |w| {
             let (image, provider) = (w.switch("image"), w.value("provider").unwrap_or("local").to_owned());
@@ -51,7 +51,7 @@ workers and a disco.toml for the machine image (docs/membership.md).",
         operands: &[needs("COMPOSE_FILE")],
         flags: &[EJECT],
         summary: "add the services of a Compose file to cluster.js",
-        about: "cluster.js then imports the file, so later changes to the file count, too. Run `disco apply` afterwards.",
+        about: "cluster.js then imports the file, so later changes to the file take effect, too. Run `disco apply` afterwards.",
         parse: |w| Ok(Command::Add { file: w.required(0), eject: w.switch("eject") }),
     },
     Spec {
@@ -62,7 +62,7 @@ workers and a disco.toml for the machine image (docs/membership.md).",
         about: "Runs init() and bootstrap(cluster) of client.js, then sends cluster.js and the modules that it imports to the cluster, and
 waits until all declared services run. Run it again to continue after an interruption,
 or to start the stopped instances after a reboot.
-If another folder has made the cluster (on the same hosts, or with the same name in the AWS account), it offers to take it over.
+If another folder created the cluster (on the same hosts, or with the same name in the AWS account), `disco` offers to take it over.
 Without a terminal, --yes is not enough for this: add --take-over with the cluster's id.",
         parse: |w| Ok(Command::Bootstrap { yes: w.switch("yes"), take_over: w.value("take-over").map(str::to_owned) }),
     },
@@ -104,7 +104,7 @@ pub const LAST: &[Spec] = &[
         flags: &[],
         summary: "write the cluster's services, keys and secrets into an encrypted file",
         about: "Asks for a passphrase, or reads it from standard input. The file also says where the copies of the volumes are.
-If cluster.js names a bucket, the cluster from now on stores such a file there every night, with this passphrase (docs/backups.md).",
+If cluster.js names a bucket, the cluster will also store such a file there every night, with this passphrase (docs/backups.md).",
         parse: |w| Ok(Command::Backup(w.required(0))),
     },
     Spec {

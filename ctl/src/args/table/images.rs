@@ -20,11 +20,11 @@ pub const SPECS: &[Spec] = &[
         words: &["image", "push"],
         operands: &[needs("NAME"), may_have("FILE")],
         flags: &[],
-        summary: "give an image to the cluster, without a registry",
+        summary: "push an image to the cluster, without a registry",
         about: "docker save app | disco image push app
 
 cluster.js then uses it as `image: \"app\"`. Services get a newer image of the same name at the next `disco apply`.
-FILE is an archive of `docker save` or `podman save`, or an OCI layout; without FILE it is read from standard input.",
+FILE is an archive from `docker save` or `podman save`, or an OCI layout. Without FILE, the image is read from standard input.",
         parse: |w| {
             let file = w.operand(1).filter(|file| *file != "-").map(str::to_owned);
             Ok(Command::Image(ImageCommand::Push { name: w.required(0), file }))
@@ -34,7 +34,7 @@ FILE is an archive of `docker save` or `podman save`, or an OCI layout; without 
         words: &["image", "ls"],
         operands: &[],
         flags: &[STALE],
-        summary: "list the images that were given to the cluster",
+        summary: "list the images that were pushed to the cluster",
         about: "Images from registries are not in this list.",
         parse: |w| Ok(Command::Image(ImageCommand::Ls { stale: w.switch("stale") })),
     },

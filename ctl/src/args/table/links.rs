@@ -52,7 +52,7 @@ The word `add` may be left out. To keep a link, declare it in cluster.js with `l
         operands: &[needs("SERVICE"), needs("TARGET")],
         flags: &[],
         summary: "say why a service cannot reach another one",
-        about: "Says for each node with tasks of SERVICE whether TARGET takes connections, at which ports, and what failed last.",
+        about: "For each node that runs SERVICE, shows whether TARGET accepts connections, on which ports, and what failed last.",
         parse: |w| Ok(Command::Link(LinkCommand::Why { service: w.required(0), target: w.required(1) })),
     },
     Spec {
@@ -90,7 +90,7 @@ fn forward(words: &ParsedArguments) -> Result<Command, Failure> {
     let number = |text: &str| text.parse::<u16>().ok();
     match (number(port).filter(|port| *port > 0), number(local)) {
         (Some(port), Some(local)) => Ok(Command::Forward { service: words.required(0), port, local }),
-        _ => Err(Failure::error(format!("`{text}` names no port")).hint("write `5432`, or `5432:6000` for port 6000 of this machine")),
+        _ => Err(Failure::error(format!("`{text}` is not a port")).hint("write `5432`, or `5432:6000` for port 6000 of this machine")),
     }
 }
 

@@ -67,13 +67,14 @@ pub enum TokenCommand {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CaCommand {
-    /// Print a certificate, its key and the addresses as one line. `name`: the administrator's name; `None`: it is chosen automatically.
+    /// Print a certificate, its key and the nodes' addresses as one line. `name`: the administrator's name, or `None` to choose one
+    /// automatically.
     IssueLine {
         name: Option<String>,
         /// The only project that the certificate's holder may apply. `None`: the holder may do everything.
         deploy: Option<String>,
     },
-    /// Write a certificate, its key and the addresses to the `.disco/` of `folder`.
+    /// Write a certificate, its key and the nodes' addresses to `.disco/` in `folder`.
     IssueFolder {
         folder: String,
         name: Option<String>,
@@ -144,14 +145,14 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("NODE")],
         flags: &[STALE],
         summary: "show everything that the cluster knows about a node",
-        about: "NODE is a name, an id, or the beginning of an id, if only one node's id begins so.",
+        about: "NODE is a name, an id, or an id prefix that matches only one node.",
         parse: |w| Ok(Command::Node(NodeCommand::Inspect { node: w.required(0), stale: w.switch("stale") })),
     },
     Spec {
         words: &["node", "drain"],
         operands: &[needs("NODE")],
         flags: &[switch("off", "let the node take tasks again"), super::folder::NO_WAIT],
-        summary: "move a node's tasks to others and place none on it",
+        summary: "move a node's tasks to other nodes, and give it no new ones",
         about: "The node stays in the cluster. Waits until its last task has ended.
 A task with a volume stays, because its data is on the node.",
         parse: |w| Ok(Command::Node(NodeCommand::Drain { node: w.required(0), off: w.switch("off"), wait: !w.switch("no-wait") })),
@@ -203,13 +204,13 @@ Asks you to confirm the loss, unless the provider confirms it. If some managers 
         operands: &[may_have("DIR")],
         flags: &[
             valued("name", "NAME", "the administrator's name in `disco ca ls` (default: the last part of DIR)"),
-            valued("deploy", "PROJECT", "print a line for CI, with which it can plan and apply this project, and do nothing else"),
+            valued("deploy", "PROJECT", "print a line that lets a CI job plan and apply this project, and nothing else"),
         ],
         summary: "give an administrator's certificate to another person or folder",
         about: "With `-` as DIR, prints one line for `disco connect` on another machine.
 Writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
-or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run it again for a folder
-whose certificate ended with the old authority (`disco ca rotate`) or after a year without use.
+or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run this command again if a
+folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
 On a manager, --socket DATA_DIR/control.sock needs no certificate.",
         parse: issue,
     },
@@ -218,9 +219,9 @@ On a manager, --socket DATA_DIR/control.sock needs no certificate.",
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "revoke an administrator's certificate",
-        about: "Every node in contact with a majority refuses it within seconds, also on open connections. Asks first if it is this
-folder's certificate, or the last one. NAME is a name from `disco ca ls`. The list has a certificate of an earlier
-release only after its next use. Before that, name it by the 16 digits that
+        about: "Every node in contact with a majority refuses it within seconds, even on open connections. Asks first if it is this
+folder's certificate, or the last one. NAME is a name from `disco ca ls`. A certificate issued by an earlier
+release appears in that list only after its next use. Until then, identify it by the 16 digits that
 `openssl x509 -noout -subject -in admin.crt` prints after `admin`.",
         parse: |w| Ok(Command::Ca(CaCommand::Revoke { name: w.required(0), yes: w.switch("yes") })),
     },
@@ -253,9 +254,9 @@ run the command again. Existing join tokens become invalid.",
         summary: "replace discod on every node without an interruption",
         about: "BINARY is a discod program, one for each architecture of the nodes. Without BINARY, installs the program that
 `disco bootstrap` would install. The nodes try it one after the other, the leader last; tasks keep running. A node returns to
-its previous program if the new one crashes, hangs, finds no leader or computes another state. Then the upgrade stops; run
-it again to continue. For an hour after the last node, `--back` is possible, because the cluster does not use new features yet.
---finish ends this hour at once.",
+its previous program if the new one crashes, hangs, finds no leader or computes a different state. Then the upgrade stops; run
+it again to continue. For an hour after the last node is upgraded, `--back` is possible, because the cluster does not use new
+features yet. --finish ends this hour at once.",
         parse: upgrade,
     },
     Spec {
@@ -345,7 +346,7 @@ fn upgrade(words: &ParsedArguments) -> Result<Command, Failure> {
     }
     let within_ms = words.value("within").map_or(Ok(90_000), units::duration)?;
     if !(10_000..=3_600_000).contains(&within_ms) {
-        return Err(Failure::error("--within must be 10s to 1h"));
+        return Err(Failure::error("--within must be between 10s and 1h"));
     }
     Ok(Command::Upgrade(Upgrade { binaries, back, within_ms }))
 }

@@ -139,7 +139,7 @@ pub enum Command {
         yes: bool,
     },
     Completions(Shell),
-    /// Lists names for the shell completions. The text is the kind of names, like `services`.
+    /// Lists names for the shell completions. The string says what to list, such as `services`.
     Names(String),
 }
 
@@ -166,7 +166,7 @@ pub(super) const fn takes_rest(name: &'static str) -> Operand {
     Operand { name, required: false, takes_rest: true }
 }
 
-pub(super) const STALE: Flag = switch("stale", "answer from the asked node's own copy, even without a leader");
+pub(super) const STALE: Flag = switch("stale", "use the answering node's own copy of the state, even without a leader");
 pub(super) const ALL: Flag = switch("all", "show all projects");
 pub(super) const YES: Flag = switch("yes", "answer yes to every question");
 pub(super) const FOLLOW: Flag =
@@ -178,7 +178,7 @@ const OTHERS: &[Spec] = &[
         flags: &[],
         summary: "print the completion script for bash, zsh or fish",
         about: "bash: disco completions bash > ~/.local/share/bash-completion/completions/disco
-zsh:  disco completions zsh > a folder of $fpath, as _disco
+zsh:  disco completions zsh > DIR/_disco, where DIR is a folder in $fpath
 fish: disco completions fish > ~/.config/fish/completions/disco.fish",
         parse: |w| match w.required(0).as_str() {
             "bash" => Ok(Command::Completions(Shell::Bash)),

@@ -1,4 +1,4 @@
-//! The commands that show the cluster to other programs: to Prometheus and to a browser.
+//! The commands that expose the cluster's state to other programs: Prometheus and web browsers.
 
 use super::{Command, Spec, switch, valued};
 use crate::args::spec::ParsedArguments;
@@ -9,7 +9,7 @@ pub const SPECS: &[Spec] = &[
         words: &["ui"],
         operands: &[],
         flags: &[
-            valued("port", "PORT", "the port of this machine (default: any free one)"),
+            valued("port", "PORT", "the local port to listen on (default: any free one)"),
             switch("no-open", "only print the address, and open no browser"),
         ],
         summary: "show the cluster in your browser",
@@ -28,7 +28,7 @@ machine, and only programs that know the printed address can read it. Nothing on
             valued("health", "ADDRESS", "answer gRPC health checks (grpc.health.v1, without TLS) until Ctrl-C"),
         ],
         summary: "print the cluster's metrics for Prometheus",
-        about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Everybody who reaches the address can read them, too.",
+        about: "With --listen, Prometheus can read them at http://ADDRESS/metrics. Anyone who can reach the address can read them, too.",
         parse: metrics,
     },
 ];

@@ -52,11 +52,11 @@ pub struct Logs {
     pub follow: bool,
     /// Print only the lines from this time on.
     pub since: Option<Since>,
-    /// Print only this many of each task's last lines.
+    /// Print only this many lines from the end of each task's log.
     pub tail: Option<u32>,
     /// Print the time of each line.
     pub times: bool,
-    /// Print the requests of the service's visitors instead.
+    /// Print the visitors' requests instead of the tasks' output.
     pub requests: bool,
 }
 
@@ -101,8 +101,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("SERVICE")],
         flags: &[switch("all", "all services of the project"), NO_WAIT],
         summary: "run the newest version of a service's image",
-        about:
-            "From time to time, registries give a name like `nginx:1` to a newer image. This command replaces the tasks of SERVICE if its
+        about: "From time to time, a name like `nginx:1` is moved to a newer image. This command replaces the tasks of SERVICE if its
 image has a newer version, and changes nothing else. `disco apply` does the same for all services.",
         parse: update,
     },
@@ -131,7 +130,7 @@ image has a newer version, and changes nothing else. `disco apply` does the same
             valued("task", "ID", "only this task: web.3, or 3"),
             Flag { short: Some('n'), ..valued("tail", "N", "only the newest N lines of each task") },
             switch("times", "begin each line with its time"),
-            switch("requests", "the newest requests of a public service's visitors instead"),
+            switch("requests", "show the latest requests to a public service instead"),
         ],
         summary: "print the output of a service's tasks on all nodes, in order of time",
         about: "Each line begins with its task and node: `web.3@n2 | …`. Without -f, the exit status is 1 if the log of a node
@@ -144,7 +143,7 @@ the answer began.",
         operands: &[needs("TASK"), takes_rest("COMMAND…")],
         flags: &[NO_TERMINAL],
         summary: "run a program in the environment of a task (default: a shell)",
-        about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, as its user, in its folder, with its
+        about: "TASK is web.3, or web for any of its tasks. The program runs on the task's node, with the task's user, folder and
 environment. If `disco` runs in a terminal, the program gets a terminal too. `disco` ends with the program's exit code.
 Flags of `disco` go before TASK.",
         parse: |w| Ok(Command::Exec { task: w.required(0), command: w.rest(1), terminal: !w.switch("no-terminal") }),
@@ -155,8 +154,8 @@ Flags of `disco` go before TASK.",
         flags: &[],
         summary: "show how much memory and processor time nodes and tasks use",
         about: "For public services, it also shows the requests from outside, and how many of them were answered with a
-status from 500 on. 100% is one processor. In a terminal, the display is updated until you press Ctrl-C. Otherwise `disco top` measures for two
-seconds and prints the result once.",
+status of 500 or above. 100% is one processor. In a terminal, the display is updated until you press Ctrl-C. Otherwise `disco top`
+measures for two seconds and prints the result once.",
         parse: |_| Ok(Command::Top),
     },
     Spec {
@@ -164,8 +163,8 @@ seconds and prints the result once.",
         operands: &[needs("FROM"), needs("TO")],
         flags: &[],
         summary: "copy a file or a folder to or from the machine of a task",
-        about: "One side is TASK:PATH, like web.3:/srv/file; a PATH without a `/` at its beginning is in the task's folder.
-The task's user reads and writes there. Both machines need `tar`.",
+        about: "One side is TASK:PATH, like web.3:/srv/file; a PATH that does not begin with `/` is relative to the task's folder.
+On that side, files are read and written as the task's user. Both machines need `tar`.",
         parse: |w| Ok(Command::Copy { from: w.required(0), to: w.required(1) }),
     },
     Spec {
@@ -174,7 +173,7 @@ The task's user reads and writes there. Both machines need `tar`.",
         flags: &[NO_TERMINAL],
         summary: "run a program in a new task of a service, and remove the task",
         about: "The task has the image, environment, secrets, volumes and links of SERVICE, but none of its public ports. COMMAND
-takes the place of the service's command; an entrypoint stays. `disco` ends with the program's exit code.
+takes the place of the service's command; the entrypoint, if any, is kept. `disco` ends with the program's exit code.
 Flags of `disco` go before SERVICE.",
         parse: |w| Ok(Command::Run { service: w.required(0), command: w.rest(1), terminal: !w.switch("no-terminal") }),
     },
@@ -194,7 +193,7 @@ exports. If the result is a promise, `disco` waits for its value. An EXPR that b
         flags: &[],
         summary: "evaluate line by line, with history and completion",
         about: "Each line is an expression as for `disco eval`, or declares variables for the next lines, like
-`let nodes = await cluster.nodes()`. Changes inside of a value (`nodes.pop()`) are not kept.
+`let nodes = await cluster.nodes()`. Changes inside a value (`nodes.pop()`) are not kept.
 Without a terminal, `disco` reads lines from standard input. The history does not keep a line that begins with a space.
 Ctrl-D ends `disco`.",
         parse: |_| Ok(Command::Repl),

@@ -33,7 +33,7 @@ pub const SPECS: &[Spec] = &[
     Spec {
         words: &["kv", "get"],
         operands: &[needs("KEY")],
-        flags: &[switch("raw", "the value's bytes only, without a line end"), STALE],
+        flags: &[switch("raw", "print only the value's bytes, without a trailing newline"), STALE],
         summary: "print a key's value",
         about: "Keys belong to a project; this applies to all `kv` commands. The exit status is 1 if the key does not exist.",
         parse: |w| Ok(Command::Kv(KvCommand::Get { key: w.required(0), raw: w.switch("raw"), stale: w.switch("stale") })),
@@ -43,7 +43,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("KEY"), needs("VALUE")],
         flags: &[],
         summary: "set a key",
-        about: "VALUE `-` reads it from standard input. A VALUE that begins with a dash goes after `--`.",
+        about: "If VALUE is `-`, reads the value from standard input. A VALUE that begins with a dash goes after `--`.",
         parse: |w| Ok(Command::Kv(KvCommand::Set { key: w.required(0), value: Some(w.required(1)).filter(|v| v != "-") })),
     },
     Spec {
@@ -75,10 +75,10 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("NAME")],
         flags: &[],
         summary: "set a secret, like a password, for the services that name it",
-        about: "Asks for the value on a terminal. Otherwise reads it from standard input, without the line end after it.
+        about: "Asks for the value on a terminal. Otherwise reads it from standard input, and drops the trailing newline.
 cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it restart one task after the other.
 No command shows the value.
-The login for a registry of images is a secret, too: `disco secret set registry/ghcr.io`, with USER:PASSWORD as the value.",
+The login for an image registry is a secret, too: `disco secret set registry/ghcr.io`, with USER:PASSWORD as the value.",
         parse: |w| Ok(Command::Secret(SecretCommand::Set(w.required(0)))),
     },
     Spec {

@@ -75,7 +75,7 @@ pub const SPECS: &[Spec] = &[
         words: &["volume", "import"],
         operands: &[needs("NAME"), needs("FROM")],
         flags: &[valued("node", "NODE", "the node that gets the data (default: the cluster chooses)")],
-        summary: "fill a new volume with a folder, or with a volume of Docker",
+        summary: "fill a new volume from a folder or a Docker volume",
         about: "disco volume import data ./data
 disco volume import data docker:app_data
 
@@ -93,7 +93,7 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         summary: "give up a volume; its data is deleted after 7 days",
         about: "A service that uses it starts again with an empty one. The cluster never removes a node with volumes, and never ends
 its machine, until you give up these volumes. Until its data is deleted, `disco volume restore` brings a volume back.
-NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it: its data is deleted now.",
+To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
@@ -101,13 +101,13 @@ NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it:
         operands: &[needs("NAME")],
         flags: &[
             valued("to", "NODE", "the node that gets the copy (default: the volume's node; if it is lost, the one with the copy)"),
-            valued("as", "NEW", "make another volume of this name from the copy"),
-            valued("at", "TIME", "take the last copy that was made until TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
-            valued("from", "FOLDER", "take the files of a folder of this machine in place of a copy"),
+            valued("as", "NEW", "restore the copy as a separate volume with this name"),
+            valued("at", "TIME", "use the last copy made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
+            valued("from", "FOLDER", "use the files in a local folder instead of a copy"),
             YES,
         ],
-        summary: "bring a volume back that was given up, or go on with a copy of it",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, a copy becomes a volume: without --at, the newest.\nThe data that it replaces stays on its node; with --from, for 7 days.",
+        summary: "bring back a volume that was given up, or restore it from a copy",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, the volume is restored from a copy\n(the newest one, unless you give --at). The replaced data stays on its node; with --from, it stays for 7 days.",
         parse: |w| {
             let [to, new_name] = ["to", "as"].map(|flag| w.value(flag).map(str::to_owned));
             let at = w.value("at").map(units::since).transpose()?;
@@ -136,7 +136,7 @@ If the move fails, the services continue on the old node. If it succeeds, the ol
         operands: &[needs("NAME")],
         flags: &[],
         summary: "list the copies of a volume, the oldest first",
-        about: "`disco volume restore NAME --at TIME` takes one of them. Times are those of this machine's time zone.",
+        about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this machine's time zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
     },
     Spec {

@@ -1,10 +1,9 @@
-//! Sends requests to the cluster's managers. The client tries their addresses one after the other until a manager answers, within a time
-//! limit.
+//! Sends requests to the cluster's managers. The client tries their addresses in turn until a manager answers or a time limit expires.
 //!
 //! TLS accepts only the managers that the folder knows, so each answer comes from a known manager. The folder learns of other managers,
 //! addresses and certificate authorities only from these answers.
 //!
-//! Each write has a client id and a sequence number, with which the cluster recognises a repeated write and applies it only once. So the
+//! Each write has a client id and a sequence number. The cluster uses them to recognise a repeated write, and applies it only once. So the
 //! client can repeat a write after every temporary failure: no connection, a lost answer, a busy node, no leader. It does not repeat a
 //! request that was refused.
 
@@ -32,7 +31,7 @@ const PAUSE_FIRST: Duration = Duration::from_millis(50);
 /// Maximum pause between two attempts. It is short, because the client usually waits for an election, and a request costs little.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// How long to repeat a request.
+/// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimits {
     /// The time limit if a node answers, even if the answer is only "busy" or "no leader now".
@@ -99,8 +98,8 @@ impl Remedy {
                  `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager"
             }
             Remedy::Managers => {
-                "if all managers were replaced since this folder was used last, `disco ca issue DIR` writes the new ones into it: run it in a \
-                 folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
+                "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into it: run it \
+                 in a folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
                  .disco/managers, and `disco` trusts the first manager of the cluster that answers"
             }
             Remedy::OtherSocket => "--socket must name the control.sock of a running discod; for most commands, of a manager",
@@ -118,7 +117,7 @@ impl CallError {
             CallError::Refused { why, .. } => Failure::negative(what).because(why),
             CallError::Unanswered { tried, remedy } => {
                 let failure = Failure::negative(what);
-                let failure = if tried.is_empty() { failure.because("this folder knows no address of a node") } else { failure };
+                let failure = if tried.is_empty() { failure.because("this folder does not know any node's address") } else { failure };
                 let failure = tried.into_iter().fold(failure, |f, (address, why)| f.because(format!("{address}: {why}")));
                 failure.hint(remedy.hint())
             }
@@ -196,7 +195,7 @@ pub struct Client {
     time_limits: TimeLimits,
     client: u64,
     sequence: u64,
-    /// Ignore the addresses that nodes advertise: this machine cannot reach them.
+    /// Whether to ignore the addresses that nodes advertise, because this machine cannot reach them.
     outside: bool,
 }
 
@@ -277,7 +276,7 @@ impl Client {
         CallError::Unanswered { tried, remedy }
     }
 
-    /// Learns from a manager's status which nodes are managers, and their addresses.
+    /// Updates the known managers and their addresses from a manager's status.
     pub fn learn(&mut self, status: &v1::Status) {
         let managers = Roster::of(status);
         if managers.ids.is_empty() {

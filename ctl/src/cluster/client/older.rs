@@ -11,7 +11,7 @@ use proto::{Channel, ChannelLimits, v1, v1::disco_client::DiscoClient, with_time
 use std::{sync::Arc, time::Duration};
 
 impl Client {
-    /// A connection to this address, if a manager that the folder knows answers there.
+    /// Connects to `address`. Returns the connection only if the node there proves that it is one of the folder's known managers.
     pub(super) async fn reach_older(&self, address: &str, limit: Duration) -> Option<DiscoClient<Channel>> {
         let Key::Certificate(trust, managers) = &self.key else { return None };
         with_timeout(limit, proven(self, address, trust, managers)).await?

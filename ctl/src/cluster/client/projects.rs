@@ -1,7 +1,7 @@
 //! Requests about one project.
 //!
-//! Requests for the keys and modules of the first project use their own message types, which name no project. Nodes of an older release
-//! know only one project, and understand only these message types.
+//! Requests for the first project's keys and modules use separate message types that have no project field. Nodes of an older release know
+//! only one project, and understand only these message types.
 
 use super::{CallError, Client};
 use agent::model::project::Project;

@@ -21,7 +21,7 @@ const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const EVAL_MAX: Duration = Duration::from_secs(310);
 
 impl Client {
-    /// Changes something. The cluster applies the change only once, even if the client repeats the request.
+    /// Sends a write request. The cluster applies the change only once, even if the client repeats the request.
     pub async fn write(&mut self, op: write_request::Op) -> Result<v1::WriteReply, CallError> {
         self.sequence += 1;
         let request = v1::WriteRequest { client: self.client, sequence: self.sequence, op: Some(op) };
@@ -50,9 +50,9 @@ impl Client {
         }
     }
 
-    /// Asks a manager that has lost its majority to continue without the managers in `lost`. If `lost` is empty, the manager only
-    /// reports from which state it would continue. After a successful recovery the manager has a leader again, so it refuses a repeated
-    /// request.
+    /// Asks a manager to continue without the managers in `lost`, after the cluster has lost its majority. If `lost` is empty, the manager
+    /// only reports the state from which it would continue. After a successful recovery the manager has a leader again, so it refuses a
+    /// repeated request.
     pub async fn recover(&mut self, lost: Vec<String>) -> Result<v1::RecoverReply, CallError> {
         self.call(|mut grpc| {
             let request = v1::RecoverRequest { lost: lost.clone() };
@@ -66,7 +66,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
     }
 
-    /// Gives the content of a backup to a new cluster, which will have `nodes` nodes. The client can repeat the request.
+    /// Sends the content of a backup to a new cluster, which will have `nodes` nodes. The client can repeat the request.
     pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
         let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
@@ -136,7 +136,8 @@ impl Client {
         start: v1::ExecStart,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        // The program may already run when the connection breaks. So repeat the request only if the node has certainly not started it.
+        // The program may already be running when the connection breaks. So repeat the request only if the node has certainly not started
+        // it.
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
             let first = stream::once(v1::exec_input::Input::Start(start.clone()));
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
@@ -174,7 +175,7 @@ impl Client {
         .await
     }
 
-    /// Gives an image to the cluster. The archive may come from a pipe, which can be read only once. So do not put anything into `pieces`
+    /// Pushes an image to the cluster. The archive may come from a pipe, which can be read only once. So do not put anything into `pieces`
     /// before the first reply: until then, the client may repeat the request.
     pub async fn push_image(
         &mut self,
@@ -229,7 +230,7 @@ impl Client {
     }
 }
 
-/// Whether the node has certainly not started the request.
+/// Whether it is certain that the node did not start to carry out the request.
 fn was_not_taken(status: &Status) -> bool {
     let sent_on = matches!(code_of(status), "busy" | "elsewhere" | "not_a_manager");
     status.message().starts_with("cannot reach ") || sent_on

@@ -19,7 +19,7 @@ use tonic::Request;
 pub struct FalseNode {
     answers: Arc<Mutex<VecDeque<Result<u64, Status>>>>,
     asked: Arc<Mutex<Vec<(u64, u64)>>>,
-    /// The answers to plans and expressions, in order.
+    /// The answers to `plan` and `eval` requests, in order.
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
@@ -63,7 +63,7 @@ impl Disco for FalseNode {
         self.next_scripted().map(|subject| Response::new(v1::PlanReply { changes: vec![change(subject)], ..Default::default() }))
     }
     async fn eval(&self, request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
-        assert!(request.metadata().contains_key("grpc-timeout"), "the request has its own time limit");
+        assert!(request.metadata().contains_key("grpc-timeout"), "the request must have its own time limit");
         self.next_scripted().map(|value| Response::new(v1::EvalReply { value: value.into(), error: String::new() }))
     }
     async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverReply>, Status> {
@@ -162,7 +162,8 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
     }))
 }
 
-/// Starts `node` with the TLS identity `server`, and sends it a write with the identity `folder`. Returns the result of the write.
+/// Starts `node` with the TLS identity `server`, and sends it a write from a client with the identity `folder`. Returns the result of the
+/// write.
 fn write_to(server: &Arc<Trust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
@@ -260,7 +261,7 @@ fn a_repeated_write_keeps_its_id() {
         let asked = node.asked.lock().unwrap().clone();
         let me = asked[0].0;
         assert_eq!(asked, [(me, 1), (me, 1), (me, 1), (me, 2)]);
-        assert_eq!(client.good, 1, "the endpoint that answered is asked first");
+        assert_eq!(client.good, 1, "the endpoint that answered must be asked first");
     });
 }
 

@@ -3,7 +3,7 @@
 use agent::model::project::Project;
 use proto::v1;
 
-/// Members of `cluster` that work on the leader, where expressions are evaluated (`disco.d.ts`).
+/// The members of `cluster` that are available on the leader, which evaluates the expressions (see `disco.d.ts`).
 const CLUSTER: [&str; 7] = ["key(", "leader()", "name", "nodes()", "scale(", "service(", "services()"];
 const SERVICE: [&str; 5] = ["remove()", "restart()", "rollback()", "scale(", "status()"];
 const KEY: [&str; 3] = ["delete()", "get()", "set("];
@@ -45,7 +45,7 @@ fn is_name(c: char) -> bool {
     c.is_alphanumeric() || c == '_' || c == '$' || c == '-'
 }
 
-/// The members of the object that `expression` returns, judged by the last name or call in it.
+/// The members of the object that `expression` evaluates to. This is a guess, based on the last name or call in the expression.
 fn members(expression: &str) -> &'static [&'static str] {
     let call = |name: &str| expression.ends_with(')') && expression.rfind('(').is_some_and(|open| expression[..open].ends_with(name));
     if expression.ends_with("cluster") {

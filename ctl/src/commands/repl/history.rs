@@ -40,8 +40,8 @@ impl HistoryFile {
         lines
     }
 
-    /// Writes the line at once, so that two sessions at the same time do not lose each other's lines. As in bash
-    /// (`HISTCONTROL=ignorespace`), a line that begins with a space is not kept.
+    /// Writes the line at once, so that concurrent sessions do not lose each other's lines. As in bash (`HISTCONTROL=ignorespace`), a line
+    /// that begins with a space is not kept.
     pub fn add(&mut self, line: &str) {
         if line.starts_with(' ') {
             return;

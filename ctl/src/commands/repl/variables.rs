@@ -1,8 +1,8 @@
 //! The variables of `disco repl`.
 //!
-//! The leader evaluates each line by itself and keeps nothing. So `disco` keeps the values of variables, and sends each line together with
-//! the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original line
-//! that declared the variable.
+//! The leader evaluates each line in isolation and keeps no state. So `disco` keeps the values of variables, and sends each line together
+//! with the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original
+//! line that declared the variable.
 
 use crate::folder::modules::tokens::{Token, Tokens};
 use serde_json::{Map, Value};
@@ -26,7 +26,7 @@ struct Variable {
     declaration: String,
 }
 
-/// A line as the leader gets it.
+/// A line in the form in which it is sent to the leader.
 pub struct Asked {
     pub text: String,
     line: String,
@@ -214,7 +214,7 @@ mod tests {
         assert!(keep("const y = 2", r#"{ "$kind": 0, "values": { "y": 2 } }"#).0.starts_with("\nconst y = 2\n;"));
         assert_eq!(keep("const f = () => x", r#"{ "$kind": 1, "values": {} }"#).1, silent, "a function is kept as text");
         let (text, kept) = keep("let web = cluster.service('web')", r#"{ "$kind": 2, "values": {} }"#);
-        let note = kept.expect("the line is kept").note.expect("the person must know that the line runs again");
+        let note = kept.expect("the line is kept").note.expect("the user must be told that the line runs again");
         assert!(text.contains("{ web }") && note.contains("evaluated again"), "{text}\n{note}");
         let (text, kept) = keep("x += y", r#"{ "$kind": 0, "values": { "x": 3 } }"#);
         assert!(text.starts_with("let x = 1; let y = 2;\nx += y\n;"), "{text}");

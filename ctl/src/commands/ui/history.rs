@@ -34,7 +34,7 @@ struct Point {
     nodes: BTreeMap<String, (u64, u64)>,
     /// New connections over all links.
     connections: u64,
-    /// New requests of visitors.
+    /// New requests from visitors.
     requests: u64,
 }
 

@@ -1,8 +1,8 @@
 //! `disco ui`: shows the cluster in the user's browser.
 //!
-//! This process reads the cluster's state and serves one page, so the nodes need no web server. The page is at an address with a random
-//! part, because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content
-//! Security Policy identifies that script by a nonce, which changes with each start.
+//! This process reads the cluster's state and serves one page, so the nodes need no web server. The page's URL contains a random part,
+//! because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content Security
+//! Policy identifies that script by a nonce, which changes with each start.
 
 mod history;
 
@@ -29,7 +29,7 @@ const CANNOT: &str = "cannot show the cluster";
 const EVERY: Duration = Duration::from_secs(2);
 /// How many past log lines the page gets when it opens a log.
 const LOG_LINES: u32 = 200;
-/// How many log lines may wait for the browser.
+/// How many log lines may be queued for the browser.
 const LINES_AHEAD: usize = 64;
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, opens: bool) -> Result<Exit, Failure> {
@@ -81,7 +81,7 @@ struct Cluster {
     /// The processor times of the previous measurement and of the current measurement (`usage`).
     times: Option<(top::Times, top::Times)>,
     history: History,
-    /// Why the cluster did not answer last time.
+    /// The error, if the last request to the cluster failed.
     error: Option<String>,
 }
 
@@ -89,7 +89,7 @@ impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
         let now = top::Times::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
-        // A single measurement does not show how much a node uses: this needs the difference between two.
+        // A node's processor use is the difference between two measurements, so the first one yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
         let before = before.unwrap_or_else(|| top::Times::of(&usage));
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
@@ -117,7 +117,7 @@ struct Ui {
 
 impl Ui {
     async fn look(&self, session: &mut ClusterSession) {
-        // Lock only after the answer, so that the page can read the previous state meanwhile.
+        // Take the lock only after the answer has arrived, so that the page can read the previous state meanwhile.
         let answered = session.look().await;
         let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         match answered {
@@ -159,7 +159,7 @@ impl Ui {
                     }
                 }
             };
-            // End the request to the cluster as soon as the browser has left, even if the service writes no more lines.
+            // End the request to the cluster as soon as the browser disconnects, even if the service writes no more lines.
             futures_lite::future::or(send, to.closed()).await;
         };
         self.spawner.0.spawn(carry).detach();

@@ -2,7 +2,7 @@
 //!
 //! Workers come first and the leader last. Each node runs the new program on trial, and this command confirms to the node that the program
 //! works. Without a confirmation the node returns to its old program by itself (`node.rs`). Then the upgrade stops, and all other nodes
-//! keep their present program. After an interruption, run the command again: it continues.
+//! keep their current program. After an interruption, run the command again to resume.
 //!
 //! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
 //! program is replaced at the end (`runner.rs`).
@@ -71,8 +71,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
                 ended += 1;
                 continue;
             }
-            // An upgrade has stopped halfway: this node was never upgraded, so it still runs the program to which the other nodes now
-            // return.
+            // An upgrade has stopped halfway: this node was never upgraded. It still runs the old program, which the other nodes are now
+            // going back to.
             true if befores.contains(&runs.sha256) => {
                 progress.line(format!("{} already runs the previous program", node.name));
                 wanted.push(runner::Wanted { node: node.clone(), sha256: runs.sha256, program: None });
@@ -123,7 +123,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
         progress.line(format!("not upgraded, because they do not answer: {}; run the same command later", lost.join(", ")));
     }
     if !skipped.is_empty() {
-        let failure = Failure::negative(format!("these nodes cannot be called, and keep their program: {}", skipped.join(", ")));
+        let failure = Failure::negative(format!("these nodes accept no connections and were not upgraded: {}", skipped.join(", ")));
         return Err(failure.hint("the other nodes are done; run the same command again, or replace discod there by hand"));
     }
     let words = match (done + ended, wish.back) {
@@ -185,7 +185,7 @@ impl Programs {
         Ok(program)
     }
 
-    /// Changes the launch parameters, so that machines that the cluster launches later fetch the new program, too.
+    /// Changes the launch parameters, so that future machines fetch the new program, too.
     async fn tell_launches(&self, session: &mut ClusterSession) -> Result<(), Failure> {
         let Some(cluster) = session.context.own_cluster()?.filter(|_| session.context.socket.is_none()) else { return Ok(()) };
         let programs: Vec<(String, String)> = self.found.iter().map(|(arch, program)| (arch.clone(), program.sha256.clone())).collect();

@@ -18,7 +18,7 @@ use tonic::Code;
 const LOOK: Duration = Duration::from_millis(100);
 /// The time limits for one request to a node that may be restarting.
 const TIME_LIMITS: TimeLimits = TimeLimits { answered: Duration::from_secs(2), unreached: Duration::from_secs(2) };
-/// How long after its trial a node may take to run its old program again.
+/// How long a node may take to return to its old program after the trial has ended.
 const RETURN_MAX: Duration = Duration::from_secs(60);
 /// After this time the node has reported its tasks to the leader.
 const TASKS_TOLD: Duration = Duration::from_millis(1500);
@@ -55,8 +55,8 @@ async fn ask(client: &mut Client, node: &v1::Node, step: &str, sha256: &str) -> 
     client.program(asked).await
 }
 
-/// Lets a node try a program, and confirms the program to the node if the program works. Returns the reason if the node's state could not
-/// be compared with another manager's.
+/// Starts a trial of a program on a node, and sends a confirmation if the program works. If the node's state could not be compared with
+/// another manager's, returns the reason.
 ///
 /// # Errors
 /// The program does not work, or the node cannot be asked.
@@ -137,7 +137,7 @@ async fn start_trial(client: &mut Client, node: &v1::Node, target: &Target, with
         ..Default::default()
     };
     let mut answered = client.program(asked.clone()).await;
-    // Before a node uses its copy of the program, it checks the copy and deletes a damaged one. In this case, send the program again.
+    // A node checks its copy of the program before using it, and deletes the copy if it is damaged. In this case, send the program again.
     if answered.is_err() && send_missing(client, node, target).await? {
         answered = client.program(asked).await;
     }
@@ -198,7 +198,8 @@ async fn until_it_leads_or_follows(client: &mut Client, node: &v1::Node, target:
     }
 }
 
-/// Checks that this node and another manager compute the same state from the same log. Returns the reason if the states cannot be compared.
+/// Checks that this node and another manager compute the same state from the same log. If the states cannot be compared, returns the
+/// reason.
 async fn compare_states(client: &mut Client, node: &v1::Node, until: Instant) -> Result<Option<String>, Verdict> {
     let Ok(status) = client.status(false).await else { return Err(Verdict::Fails("the cluster does not answer any more".into())) };
     let is_manager = |other: &&v1::Node| other.member != 0 && other.state == "ready";
@@ -226,7 +227,7 @@ async fn compare_states(client: &mut Client, node: &v1::Node, until: Instant) ->
         match digests {
             [Some(new), Some(known)] if new == known => return Ok(None),
             [Some(_), Some(_)] => {
-                return Err(Verdict::Fails(format!("the new program computes another state from the same log than {}", other.name)));
+                return Err(Verdict::Fails(format!("the new program and {} compute different states from the same log", other.name)));
             }
             _ => {}
         }

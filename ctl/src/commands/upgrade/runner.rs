@@ -1,4 +1,4 @@
-//! Replaces the program of the process that runs a node's tasks (`discod runner`), on machines where only root may replace it.
+//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root may replace its program.
 //!
 //! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the
 //! machines, as it did when it installed them.
@@ -21,8 +21,7 @@ pub struct Wanted {
     pub program: Option<Rc<Program>>,
 }
 
-/// Replaces the program of each runner that belongs to root and still runs another program than the wanted one. If that fails on a node,
-/// continues with the others.
+/// Upgrades each runner that belongs to root and does not run the wanted program yet. If that fails on a node, continues with the others.
 ///
 /// # Errors
 /// The program was not replaced everywhere.
@@ -65,5 +64,5 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     let mut failures = failures.into_iter();
     let Some(first) = failures.next() else { return Ok(()) };
     failures.for_each(|other| progress.line(other.in_one_line()));
-    Err(first.hint("the nodes have the program, but not all processes that run their tasks: run the command again"))
+    Err(first.hint("the nodes have the program, but some of their task runners do not: run the command again"))
 }

@@ -56,7 +56,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     limits(service)
 }
 
-/// Bytes as a text like `64MiB`, or as a number if no unit fits.
+/// Formats a size as a string like `64MiB`, or as a number of bytes if no unit divides it evenly.
 pub fn size(bytes: u64) -> Json {
     let units = [(1 << 30, "GiB"), (1 << 20, "MiB"), (1 << 10, "KiB")];
     let unit = units.into_iter().find(|(length, _)| bytes > 0 && bytes.is_multiple_of(*length));

@@ -47,7 +47,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     copies(service)
 }
 
-/// Refuses several copies of a service with a named volume: the volume is on one node, and only one task may write to it. If the service
+/// Fails if a service with a named volume has several copies: the volume is on one node, and only one task may write to it. If the service
 /// has only one copy, sets the host name of that copy to the service's name.
 fn copies(service: &mut Service) -> Result<(), String> {
     let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
@@ -149,7 +149,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// Labels of nodes, like `node.labels.disk == ssd`, decide where a service may run.
+/// Converts constraints on node labels, like `node.labels.disk == ssd`, which decide where a service may run.
 fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {

@@ -6,7 +6,7 @@ use crate::compose::yaml::{Node, Text, Value};
 use agent::model::health::GRACE_MS;
 use serde_json::{Map as Options, Value as Json, json};
 
-/// The environment variable for the command of a health check, if the command contains private values.
+/// The environment variable that holds the health check's command if that command contains private values.
 const VARIABLE: &str = "HEALTHCHECK";
 
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -36,7 +36,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
                 0..=GRACE_MS => {}
                 ms => _ = health.insert("grace".into(), duration(ms)),
             },
-            // Disco checks a starting service often, whatever `start_interval` says.
+            // Ignore `start_interval`: Disco always checks a starting service frequently.
             _ => {}
         }
     }
@@ -57,12 +57,12 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
         (Some("NONE"), _) => Ok(None),
         (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
         (Some("CMD-SHELL"), [_, script]) => Ok(shell(script)),
-        _ => Err(node.place.error("`test` must be a text, or a list that begins with CMD, CMD-SHELL or NONE")),
+        _ => Err(node.place.error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
     }
 }
 
-/// Everybody who can use the cluster can see the command of a check. So if the command contains private values, the whole command becomes a
-/// secret. The container gets that secret in an environment variable, and the check runs the variable's content.
+/// A check's command is visible to all users of the cluster. So if the command contains private values, the whole command becomes a secret.
+/// The container gets that secret in an environment variable, and the check runs the variable's content.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();

@@ -1,4 +1,4 @@
-//! Turns a service of a Compose file into the declaration of a service. Each file in this folder handles one group of fields.
+//! Converts a Compose service into a Disco service declaration. Each file in this folder handles one group of fields.
 //!
 //! `FIELDS` has every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
 //! service would not work without it. If the service would still work, but differently, the field causes only a warning.
@@ -148,7 +148,7 @@ pub struct Service<'a> {
     pub name: &'a str,
     pub place: &'a Place,
     fields: &'a Map,
-    /// The declaration, as `cluster.service` takes it.
+    /// The declaration, in the form that `cluster.service` expects.
     pub options: Options<String, Json>,
     pub member: Member,
 }
@@ -207,7 +207,7 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
-    /// A field that has a value.
+    /// Returns the field, unless it is missing or null.
     fn get(&self, name: &str) -> Option<&'a Node> {
         self.fields.get(name).filter(|node| !node.is_null())
     }

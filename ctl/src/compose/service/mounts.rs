@@ -1,11 +1,11 @@
-//! What a service adds to the files of its container: volumes, folders, files, secrets and configurations.
+//! What a service mounts into its container: volumes, folders, files, secrets and configurations.
 
 use super::{Service, plain_name};
 use crate::compose::load::plain_path;
 use crate::compose::yaml::{Node, Place, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
-pub const NO_DOCKER: &str = "Disco runs containers without Docker, so there is no Docker that this service could use";
+pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
 /// One entry of `volumes`.
 #[derive(Default)]
@@ -23,7 +23,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         let mount = if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? };
         if !mount.target.starts_with('/') {
-            return Err(item.place.error(format!("`{}` is no absolute path in the container", mount.target)));
+            return Err(item.place.error(format!("`{}` is not an absolute path in the container", mount.target)));
         }
         if mount.kind.as_deref() == Some("tmpfs") {
             in_memory.push(mount.target);
@@ -49,7 +49,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
         if !options.is_empty() {
-            service.shared.notes.warn(place, format!("`{options}` of the folder {path} in memory has no effect"));
+            service.shared.notes.warn(place, format!("`{options}` has no effect on the in-memory folder {path}"));
         }
         in_memory.push(path.to_owned());
     }
@@ -79,7 +79,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(place.error(format!("`{text}` is no volume like \"data:/var/lib/data\""))),
+        _ => return Err(place.error(format!("`{text}` is not a volume like \"data:/var/lib/data\""))),
     };
     let mut mount = Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
     for option in options.split(',') {
@@ -90,7 +90,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
             "nocopy" | "shared" | "rshared" | "slave" | "rslave" => {
                 service.shared.notes.warn(place, format!("`{option}` of {target} in `{}` has no effect", service.name));
             }
-            other => return Err(place.error(format!("`{other}` is no option of a volume"))),
+            other => return Err(place.error(format!("`{other}` is not a volume option"))),
         }
     }
     Ok(mount)

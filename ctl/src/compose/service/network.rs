@@ -177,7 +177,7 @@ fn condition(node: &Node) -> Result<&'static str, String> {
         "service_completed_successfully" => Ok("done"),
         other => Err(node
             .place
-            .error(format!("`{other}` is no condition: it is one of service_started, service_healthy, service_completed_successfully"))),
+            .error(format!("`{other}` is not a condition: use one of service_started, service_healthy, service_completed_successfully"))),
     }
 }
 

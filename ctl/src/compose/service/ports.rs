@@ -26,10 +26,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             _ => short(&item.place, &item.string()?)?,
         };
         let address = entry.address.as_deref().map(|address| {
-            address
-                .trim_matches(['[', ']'])
-                .parse::<IpAddr>()
-                .map_err(|_| entry.place.error(format!("`{address}` is no address of the node")))
+            address.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
         });
         match address.transpose()? {
             Some(address) if address.is_loopback() => {
@@ -70,7 +67,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 /// `[[ADDRESS:][PORT]:]PORT[/PROTOCOL]`, where each port can be a range.
 fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
-    let wrong = || place.error(format!("`{text}` is no port like \"8080:80\""));
+    let wrong = || place.error(format!("`{text}` is not a port like \"8080:80\""));
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (before, inside) = ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
     let (address, outside) =
@@ -90,7 +87,7 @@ fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
 fn long(node: &Node) -> Result<Published<'_>, String> {
     let mut port = Published { place: &node.place, inside: 0..=0, outside: None, address: None, is_udp: false };
     for (field, value) in node.fields(&["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"])? {
-        let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is no port"));
+        let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
         match field {
             _ if value.is_null() => {}
             "target" => port.inside = ports()?,

@@ -18,8 +18,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             match (pair.value, service.shared.variables.get(&pair.name)) {
                 (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
                 (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes its value from the variables that `disco` knows. `disco` has no variable of this name, so
-                // the container does not get it.
+                // An entry without a value takes its value from the variables that `disco` knows. In this case there is no such variable,
+                // so the container does not get it.
                 (None, None) => environment.remove(&pair.name),
             };
         }
@@ -88,7 +88,7 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     words.iter().enumerate().map(word).collect()
 }
 
-/// Milliseconds as a text like `30s`.
+/// Formats milliseconds as a string like `30s`.
 pub fn duration(ms: u64) -> Json {
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(length, _)| ms > 0 && ms.is_multiple_of(*length));

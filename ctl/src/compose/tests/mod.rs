@@ -1,4 +1,4 @@
-//! Runs the test cases in the `.txt` files of this folder. They check how each form of the Compose specification is converted.
+//! Runs the test cases in the `.txt` files of this folder. They check how each construct in the Compose specification is converted.
 //!
 //! An empty line ends a case. A case begins with the text of a whole Compose file, or with only the fields of a service named `app`. The
 //! expected results follow:

@@ -43,9 +43,9 @@ mod tests {
         let mut modules = BTreeMap::from([("cluster.js".to_owned(), source.to_owned()), ("b.js".to_owned(), source.to_owned())]);
         let variable = |name: &str| (name != "MISSING").then(|| format!("\"{name}\"\n"));
         add(&mut modules, "cluster.js", variable).expect("the variables are set");
-        add(&mut modules, "b.js", variable).expect("as before");
+        add(&mut modules, "b.js", variable).expect("the variables are set");
         let expected = "export const TAG = \"\\\"TAG\\\"\\n\";\nexport const QUOTED = \"\\\"QUOTED\\\"\\n\";\n";
-        assert_eq!(modules[CALLERS_ENV], expected, "each variable once");
+        assert_eq!(modules[CALLERS_ENV], expected, "each variable must be exported only once");
         for (source, expected) in [
             ("import { MISSING } from 'disco/env'", "cluster.js needs the environment variable MISSING, which is not set"),
             ("import * as env from 'disco/env'", "cluster.js:1: an import of \"disco/env\" must name the variables"),

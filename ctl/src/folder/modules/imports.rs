@@ -43,7 +43,8 @@ pub fn imports(source: &str) -> Vec<Import> {
 
 /// The names that the source imports from one module.
 ///
-/// # Errors Returns the line number of an import that does not list its names, like `import * as all`.
+/// # Errors
+/// Returns the line number of an import that does not list its names, like `import * as all`.
 pub fn names(source: &str, module: &str) -> Result<Vec<String>, usize> {
     let (mut names, mut clause) = (Vec::new(), Vec::new());
     for (line, token) in Tokens::new(source) {

@@ -1,7 +1,7 @@
 //! Collects the modules of a cluster's script: cluster.js, and the modules and Compose files that it imports.
 //!
-//! `disco` sends the cluster only these files and the files that services refer to. All other files in the folder stay on this machine.
-//! Errors, such as a missing file or too large modules, are found here, before anything is sent.
+//! Only these files, and the files that services refer to, are sent to the cluster. All other files in the folder stay on this machine.
+//! Errors, such as a missing file or oversized modules, are found here, before anything is sent.
 
 mod environment;
 mod imports;
@@ -25,7 +25,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
-/// The module with which a cluster's script begins.
+/// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
 /// Size limit for a Compose file, and for each file that it names.
 const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
@@ -150,7 +150,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
         if *owner != stack.file {
             return Err(Failure::negative(format!("cannot use {}", stack.file))
                 .because(format!("{owner} has a volume `{volume}` too, and both stacks would write to it"))
-                .hint("give one of the stacks another `name`, or the volume"));
+                .hint("rename the volume, or give one of the stacks another `name`"));
         }
     }
     Ok(())

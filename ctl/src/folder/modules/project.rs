@@ -1,7 +1,7 @@
 //! Finds the name of the project in the source text of cluster.js (`export const project = "blog";`), without running it.
 //!
-//! Commands need the project before they ask the cluster. The leader runs the module later, and refuses the module if the exported name
-//! then differs from the name found here.
+//! Commands need to know the project before they contact the cluster. When the leader runs the module later, it refuses the module if the
+//! exported name differs from the name found here.
 
 use super::tokens::{Token, Tokens};
 
@@ -23,7 +23,8 @@ enum State {
 
 /// The name of the project. `None`: the source text does not export one.
 ///
-/// # Errors Returns the number of the line that exports `project` as something other than a plain string.
+/// # Errors
+/// Returns the number of the line that exports `project` as something other than a plain string.
 pub fn exported(source: &str) -> Result<Option<String>, usize> {
     let mut state = State::Other;
     for (line, token) in Tokens::new(source) {

@@ -1,4 +1,4 @@
-//! Splits the source text of a module into tokens, as far as this is needed to find imports and exports without running it.
+//! A minimal tokenizer, just good enough to find a module's imports and exports without running the module.
 //!
 //! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a word in the code from the same word in a
 //! comment, a string, a template or a regular expression.
@@ -38,7 +38,7 @@ impl<'a> Tokens<'a> {
         while let Some(c) = self.rest.next_if(|c| is_name(*c)) {
             word.push(c);
         }
-        // After these words, a value begins. Any other word counts as the end of a value.
+        // These words are followed by a value. Any other word counts as the end of a value.
         const OPENERS: [&str; 12] = ["return", "typeof", "case", "in", "of", "new", "delete", "void", "throw", "await", "yield", "else"];
         self.after_value = !OPENERS.contains(&word.as_str());
         Token::Word(word)

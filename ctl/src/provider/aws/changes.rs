@@ -36,7 +36,8 @@ fn lines(found: Vec<Drift>) -> Vec<String> {
 /// Returns the changes to the open ports as lines of a plan. The callback `ask` computes the changes. Some callers pass a callback that
 /// also applies them.
 ///
-/// # Errors AWS does not answer, or the cluster runs an earlier release that does not report the wanted ports.
+/// # Errors
+/// AWS does not answer, or the cluster runs an earlier release that does not report the wanted ports.
 pub fn ports(
     context: &Context,
     ports: Option<&v1::OpenPorts>,

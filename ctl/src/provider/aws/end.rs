@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 const REMOVED_MAX: Duration = Duration::from_secs(600);
 /// How long the cluster's security group may be in use after its last machine has ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
-/// How long AWS may take until it lists a new resource.
+/// How long AWS may take to list a new resource.
 const LISTED_MAX: Duration = Duration::from_secs(5);
 
 /// Checks that the credentials and the endpoint are those of the cluster's account.

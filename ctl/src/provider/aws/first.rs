@@ -14,14 +14,14 @@ use agent::model::instance::{InstanceSeen, parameter as shared};
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
-/// How long a running machine may take until its SSH server answers.
+/// How long to wait for the SSH server of a running machine to answer.
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
 const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
 
-/// `cluster.ssh_install()`: installs a node on the first machine, which originates the cluster. Installs nothing if this
-/// folder has a certificate.
+/// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
+/// certificate.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     let group = Notes::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
     let Some(group) = group else {
@@ -34,8 +34,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Opens port 22 to the machine that runs `disco`. If that machine's address cannot be determined, opens the port to all addresses that may
-/// reach the nodes. Returns the addresses as text. `purpose`: what happens while the port is open.
+/// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
+/// are permitted to reach the nodes. Returns the addresses as text. `purpose`: what happens while the port is open.
 pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
@@ -85,7 +85,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     exchange_host_key(project, &machine).await?;
     let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     let name = site.cluster.name.clone();
     let config = NodeConfig {
         name: "n1",
@@ -142,8 +142,8 @@ fn target(notes: &Notes, address: String) -> Target {
     Target { host: host(&address).to_owned(), port: 22, user, trust: Trust::Given(notes.pinned.clone()), keys, through: None }
 }
 
-/// Replaces the host key from the user-data with a key that is created on the machine, because all programs on the machine can read the
-/// user-data. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
+/// Replaces the initial host key with one that is generated on the machine. The initial key is in the user-data, which all programs on the
+/// machine can read. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
 async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
     if Notes::read(&project.context)?.host_key.is_none() {
         return Ok(());

@@ -19,7 +19,7 @@ use agent::drivers::provider::AwsProvider;
 use agent::model::instance::InstanceSeen;
 use std::time::Duration;
 
-/// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still boot.
+/// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still be booting.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
 /// The file in `.disco/` that holds the private key during the login.
 const KEY_FILE: &str = "login.key";

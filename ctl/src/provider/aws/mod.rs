@@ -1,5 +1,5 @@
-//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it finds the resources that it created by their
-//! tags.
+//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it uses tags to find the resources that it has
+//! already created.
 //!
 //! `disco` creates the first machine and what it needs (security group, role, address), and installs a node on it over SSH. The
 //! leader launches all later machines.
@@ -37,11 +37,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an instance may take until it runs and has an address.
+/// How long to wait until an instance is running and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
-/// How long to retry a launch, because EC2 accepts a new IAM role only after some seconds.
+/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new IAM role.
 const ROLE_MAX: Duration = Duration::from_secs(60);
-/// How long started instances may take until a leader answers. Their operating systems boot first.
+/// How long to wait for a leader to answer after instances were started. This includes the time that they take to boot.
 const BOOT_MAX: Duration = Duration::from_secs(180);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const GIB: u64 = 1024 * 1024 * 1024;
@@ -51,7 +51,7 @@ const GIB: u64 = 1024 * 1024 * 1024;
 pub fn provider(project: &mut Project) -> Result<AwsProvider, Failure> {
     let config = Notes::read(&project.context)?.config();
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     AwsProvider::new(&config, id, site.cluster.name.clone()).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))
 }
 
@@ -280,7 +280,8 @@ fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
     project.seen()?.into_iter().next().ok_or_else(none_left)
 }
 
-/// Opens the nodes' port to the machine that runs `disco`, whose address may have changed since the cluster was created.
+/// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may have changed since the cluster was
+/// created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
     let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
     let Some(group) = notes.parameters.get(parameter::GROUP) else { return Ok(()) };
@@ -327,15 +328,15 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
         }
         if started.elapsed() > RUNNING_MAX {
             return Err(Failure::negative(format!("instance {id} does not run"))
-                .because(format!("not within {} s", RUNNING_MAX.as_secs()))
+                .because(format!("timed out after {} s", RUNNING_MAX.as_secs()))
                 .hint("run `disco bootstrap` again to continue waiting"));
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     }
 }
 
-/// Creates the security group and the role, and decides the parameters of all launches and the first machine's host key. Stores these
-/// values, so that a repeated bootstrap reuses them.
+/// Creates the security group, the role and the first machine's host key, and chooses the parameters for all launches. Stores these values,
+/// so that a repeated bootstrap reuses them.
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Notes, Failure> {
     let context = project.context.clone();
     let mut notes = Notes::read(&context)?;
@@ -406,7 +407,7 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
         let first = FirstLaunch { parameters: notes.of_first(), user_data: user_data.unwrap_or_default() };
         let error = match aws.launch_first(&first) {
             Ok(launched) => return Ok(launched),
-            // The first instance was terminated later, and the cluster runs on the others.
+            // The first instance has since been terminated, and the cluster runs on the other instances.
             Err(ProviderError::Terminated { .. }) => {
                 let seen = first_left(project)?;
                 return Ok(Launched {

@@ -21,7 +21,8 @@ const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 /// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name in client.js. Continues a takeover
 /// that was interrupted. `is_first_run`: the folder had no journal before this command.
 ///
-/// # Errors The user does not agree, or no manager issues a certificate.
+/// # Errors
+/// The user does not agree, or no manager issues a certificate.
 pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
     let notes = Notes::read(&project.context)?;
     if project.has_taken_over() {
@@ -53,7 +54,7 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
     agreed.map(Some).map_err(|failure| failure.because(second))
 }
 
-/// Refuses `disco destroy` after a failed takeover, because the user may only want to clean up the folder.
+/// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the folder, not destroy the cluster.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
     if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
         return Err(Failure::negative("this folder has not finished taking the cluster over, so it ends no machine")
@@ -85,7 +86,7 @@ fn find(project: &mut Project) -> Result<Option<ClusterId>, Failure> {
 async fn finish(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let group = aws.existing_group().map_err(failed("cannot take the cluster over"))?;
-    // From now on, `disco destroy` notices if the credentials are those of another account.
+    // Record the group, so that `disco destroy` can detect credentials that belong to another account.
     let notes = Notes::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
     aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };

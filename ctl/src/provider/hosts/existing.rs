@@ -9,7 +9,8 @@ use crate::terminal::message::Failure;
 
 /// Obtains a new certificate for this folder from a node on one of the hosts. Returns `false` if no host has a node.
 ///
-/// # Errors The nodes belong to another cluster, and the user does not want to take that cluster over. It is also an error if a host that
+/// # Errors
+/// The nodes belong to another cluster, and the user does not want to take that cluster over. It is also an error if a host that
 /// may have a node cannot be reached.
 pub async fn readmit(project: &mut Project) -> Result<bool, Failure> {
     let Visits { own, foreign } = look_around(project).await?;
@@ -42,8 +43,8 @@ struct Visits {
 
 /// Inspects every host that client.js lists, and every host on which this folder may have installed something.
 ///
-/// Fails if no node of this folder's cluster is found, but a host that may have such a node is unreachable. Otherwise the caller would
-/// create a second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
+/// Fails if it finds no node of this folder's cluster and cannot reach a host that might have one. Otherwise the caller would create a
+/// second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
 async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
     let (cluster, _) = cluster_of(project)?;
     let inventory = Inventory::read(&project.context)?;

@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub fn cluster_of(project: &mut Project) -> Result<(ClusterId, String), Failure> {
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     Ok((id, site.cluster.name.clone()))
 }
 

@@ -1,7 +1,7 @@
-//! The `hosts` provider: `disco` itself installs nodes over SSH on machines that exist already.
+//! The `hosts` provider: `disco` itself installs nodes over SSH on existing machines.
 //!
 //! The first listed host originates the cluster. After that, each further host that the cluster needs gets a token and joins. Each run
-//! looks at what is installed on the hosts. So an interrupted bootstrap continues, and a host that lost its disk is installed again.
+//! looks at what is installed on the hosts. So an interrupted bootstrap continues, and a host that lost its disk gets a new node.
 
 mod existing;
 mod host;
@@ -26,7 +26,7 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long to wait for a leader after starting the nodes again. This limit is shorter than the limit for a newly installed node.
+/// How long to wait for a leader after restarting the nodes. This is shorter than the limit for a newly installed node.
 const COME_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Existing machines that client.js lists.
@@ -99,7 +99,7 @@ impl Site for Hosts {
     ) -> Result<Option<String>, Failure> {
         let inventory = Inventory::read(context)?;
         let Some(entry) = inventory.hosts.iter().find(|entry| ownership::is_at(entry, node)) else {
-            return Err(Failure::negative(format!("cannot get onto node {}", node.name)).because("client.js does not list its machine"));
+            return Err(Failure::negative(format!("cannot log in to node {}", node.name)).because("client.js does not list its machine"));
         };
         let machine = connect_to(entry, inventory.target(entry)?).await?;
         machine.renew_runner(digest, program).await.map(|()| None)
@@ -132,8 +132,8 @@ fn first_of(inventory: &Inventory) -> Result<Entry, Failure> {
     inventory.listed().into_iter().next().ok_or_else(|| Failure::error("client.js lists no hosts"))
 }
 
-/// `cluster.ssh_install()`: installs a node on the first host, which originates the cluster. Does nothing if this
-/// folder has a certificate.
+/// `cluster.ssh_install()`: installs a node on the first host, which originates the cluster. Does nothing if this folder already has a
+/// certificate.
 async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_some() {
         return Ok(());
@@ -146,7 +146,7 @@ async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 async fn install_first(project: &mut Project) -> Result<(), Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     // This folder has no certificate. Either there is no cluster yet, or the certificate or the folder was lost. Look at the hosts to find
-    // out which is true.
+    // out which.
     if existing::readmit(project).await? {
         return Ok(());
     }

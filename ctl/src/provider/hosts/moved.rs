@@ -18,8 +18,8 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
     Ok(Some(node.address.clone()))
 }
 
-/// Replaces `former_address` when the cluster does not answer. Returns the address in the node's own configuration, if client.js lists this
-/// host under another address and no listed host has the configured address. `listed`: the addresses of all listed hosts.
+/// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, if client.js
+/// lists this host under another address and no listed host has the configured address. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
@@ -30,7 +30,7 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
     let what = format!("cannot give the node on host {} its new address", entry.address);
     let text = machine.config().await.map_err(|e| e.failure(&what))?;
     let text = unit::moved(&text, &entry.node_address(), seeds).map_err(|e| Failure::error(&what).caused_by(&e))?;
-    // Record the new address in the inventory before changing the node, so that `disco destroy` finds the machine at that address.
+    // Update the inventory before changing the node, so that `disco destroy` finds the machine at its new address.
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;
@@ -39,6 +39,6 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
         return machine.set_up(None).await.map_err(|e| e.failure(&what));
     }
     machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;
-    project.progress.line(format!("host {}: its node was at {from} before, and has this address now", entry.address));
+    project.progress.line(format!("host {}: its node has moved here from {from}", entry.address));
     Ok(())
 }

@@ -23,7 +23,7 @@ const TOKEN_TTL_MS: u64 = 15 * 60_000;
 /// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other hosts are removed.
 ///
 /// # Errors
-/// client.js lists fewer hosts, a node cannot be installed, or not enough nodes become ready.
+/// client.js lists fewer than `nodes` hosts, a node cannot be installed, or not enough nodes become ready.
 pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
     let listed = Inventory::read(&project.context)?.listed();
     if listed.len() < nodes as usize {
@@ -52,8 +52,7 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
     Ok(reply)
 }
 
-/// Installs or repairs the node on each of these hosts. Works on all hosts in parallel. If the work fails on one host, it still finishes on
-/// the other hosts.
+/// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a failure on one does not stop the others.
 async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> {
     let (mut visits, mut former) = (Vec::new(), Vec::new());
     let listed = Inventory::read(&project.context)?.listed();
@@ -125,7 +124,7 @@ async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let is_renewed = |node: &v1::Node| ownership::is_at(entry, node) && node.state == "ready" && !is_former(node);
     while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(is_renewed) {
         if started.elapsed() > FIRST_NODE_MAX {
-            return Err(Failure::error(format!("the node on host {} is not ready again after the installation", entry.address))
+            return Err(Failure::error(format!("the node on host {} did not become ready after it was reinstalled", entry.address))
                 .hint("`disco status` shows its state; run `disco bootstrap` again for the other hosts"));
         }
     }
@@ -149,8 +148,8 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
     Ok(Install { entry, machine, joins, work })
 }
 
-/// Removes everything that prevents the installation of a new node on this host. Returns what is installed now, and the configuration with
-/// which the node must join. The configuration is `None` if the host's node is in the cluster already.
+/// Removes everything that prevents the installation of a new node on this host. Returns what is still installed, and the configuration
+/// that the new node needs to join. The configuration is `None` if the host's node is in the cluster already.
 async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut found: Found) -> Result<(Found, Option<String>), Failure> {
     let (cluster, name) = cluster_of(project)?;
     ownership::check_owner(entry, &found, cluster)?;
@@ -167,8 +166,8 @@ async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut fo
             return Ok((found, None));
         }
     }
-    // The host has no identity that the cluster accepts. So the nodes that the cluster lists at this address can never return. Remove them,
-    // and let the host join as a new node.
+    // The host has no identity that the cluster accepts, so the nodes listed at this address can never return. Remove them, and let the
+    // host join as a new node.
     for node in nodes_at(project, entry).await? {
         remove(project, &node).await?;
     }
@@ -283,7 +282,7 @@ async fn dismiss(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
         return Ok(());
     }
     let staying = status(project).await?.nodes;
-    // The cluster has removed the node already. So only report this failure: a machine that is gone for good must not
+    // The cluster has already removed the node, so if uninstalling fails, only print the error. A machine that is gone for good must not
     // make every later call of `scale` fail.
     if let Err(failure) = uninstall(project, entry, &staying).await {
         project.progress.line(format!("{}; files of the node may be left on it", failure.in_one_line()));

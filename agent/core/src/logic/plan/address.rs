@@ -22,10 +22,10 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The machines that may have the address, the best one first.
+/// The machines that are eligible for the address, best first.
 ///
-/// Nodes that serve visitors come first. Within that group, managers come before workers, because `disco` uses the address, too, and talks
-/// only to managers.
+/// Nodes that serve visitors come first. Within that group, managers come before workers, because the `disco` command also uses the address
+/// and talks only to managers.
 fn suitable_machines(input: &PlanInput) -> Vec<String> {
     let state = input.state;
     let ranked = |node: &NodeRecord| {

@@ -29,12 +29,12 @@ impl Attachment {
         self.failure = Some(why);
     }
 
-    /// Whether one of these machines had the address a short time ago.
+    /// Whether the provider has recently confirmed that one of these machines has the address.
     pub(super) fn is_among(&self, ids: &[String], now: u64) -> bool {
         self.failure.is_none() && self.known.as_ref().is_some_and(|(attached, at)| ids.contains(&attached.id) && at + ASK_AGAIN_MS > now)
     }
 
-    /// Whether the address may have moved within the last seconds. A move changes the public addresses of two machines.
+    /// Whether the address may have moved within the last few seconds. A move changes the public addresses of two machines.
     pub(super) fn is_recent(&self, now: u64) -> bool {
         self.moved_at.is_some_and(|at| at + SETTLES_MS > now)
     }

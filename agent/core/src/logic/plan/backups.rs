@@ -27,7 +27,7 @@ const FAILURES_MAX: u32 = 3;
 /// The status has at most this many notes about failed copies.
 const NOTES_MAX: usize = 8;
 
-/// Asks for at most one copy per plan, because applying the request also requests copies of the volumes of linked services.
+/// Requests at most one copy per plan, because one request also covers the volumes of linked services.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     if input.state.allows(7) && !input.state.destroying {
         let mut due = wanted(input).filter(|(name, volume, every_ms)| is_due(input, name, volume, *every_ms));
@@ -124,7 +124,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
 }
 
 /// Returns status notes about volumes that have no second node or bucket for their copies, and about failed copies that are not overdue
-/// yet. A large first copy does not start until an administrator requests it, and is listed as a failed copy meanwhile.
+/// yet. If a volume's first copy is large, it does not start until an administrator requests it. Until then it is listed as failed.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());

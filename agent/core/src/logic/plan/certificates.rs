@@ -20,7 +20,7 @@ pub enum CertificateStep {
     MakeAccount,
     /// Begin an order for this name.
     Order(String),
-    /// Go on with the order for this name.
+    /// Continue the order for this name.
     Continue(String),
     /// Read the certificate for this name from its secret.
     Read(String),
@@ -72,7 +72,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     });
 }
 
-/// Whether the secret with the certificate for this name has a value that was not read yet.
+/// Whether the secret that holds this name's certificate has a value that has not been read yet.
 fn is_unread(state: &State, name: &str, now_ms: u64) -> bool {
     let source = state.own_certificate(name).and_then(|secret| state.source_of(&secret));
     let record = state.certificate(name);

@@ -16,7 +16,7 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A longer value is shown as its length.
+/// For a value longer than this, only its length is shown.
 const SHOWN_BYTES_MAX: usize = 60;
 
 /// Compares a project's declaration with the state. The cluster's options, the services and the keys are matched by name. The names in
@@ -184,7 +184,7 @@ fn program(spec: &ServiceSpec) -> String {
     spec.container.as_ref().map_or_else(|| parts(&spec.command), |container| container.image.to_string())
 }
 
-/// The parts of a value, like a program and its arguments. A long part, such as a whole script, is shown as its length.
+/// Formats the parts of a value, such as a program and its arguments. For a long part, such as a whole script, only the length is shown.
 fn parts(value: &[String]) -> String {
     if value.is_empty() { "none".into() } else { value.iter().map(|part| shown(part)).collect::<Vec<_>>().join(" ") }
 }

@@ -39,8 +39,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     });
 }
 
-/// Whether the records of this name will be set soon. Callers should wait for that, because a resolver that looks up the name too early
-/// caches the negative answer for minutes.
+/// Whether this name's records are about to be set. If so, callers should wait, because a resolver that looks up the name too early caches
+/// the negative answer for minutes.
 pub(super) fn is_to_come(input: &PlanInput, name: &str) -> bool {
     let can_be_set = || addresses(input).is_some_and(|addresses| !addresses.is_empty());
     input.state.sets_dns() && !input.observed.dns.were_tried(name) && can_be_set()

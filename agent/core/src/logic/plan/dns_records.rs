@@ -33,8 +33,8 @@ struct OfName {
 }
 
 impl DnsRecords {
-    /// Called before each plan. Returns false if the configuration that sets the records has changed, for example because the user has
-    /// corrected the function in cluster.js that sets DNS records. Then all records must be set again.
+    /// Called before each plan. Returns false if the DNS configuration has changed, for example because the user has corrected the function
+    /// in cluster.js that sets DNS records. Then all records must be set again.
     pub(super) fn watch(&mut self, state: &State) -> bool {
         let login = state.source_of(&SecretName::new(Project::FIRST, ROUTE53));
         let made = (state.settings.dns, state.script.applied, login);
@@ -45,7 +45,7 @@ impl DnsRecords {
         is_same
     }
 
-    /// Whether this leader has set exactly these addresses for the name, and not long ago.
+    /// Whether this leader has recently set exactly these addresses for the name.
     pub fn are(&self, name: &str, addresses: &[IpAddr], now: u64) -> bool {
         let set = self.by_name.get(name).and_then(|records| records.addresses.as_ref());
         set.is_some_and(|(set, at)| set == addresses && at + REPEAT_MS > now)
@@ -56,7 +56,7 @@ impl DnsRecords {
         self.by_name.contains_key(name)
     }
 
-    /// When the records of the name may be set.
+    /// The earliest time for the next attempt to set the name's records.
     pub fn due(&self, name: &str) -> u64 {
         self.by_name.get(name).map_or(0, |records| records.tries.not_before)
     }

@@ -22,7 +22,7 @@ const DESCRIBE_ALERT_MS: u64 = 1_000;
 const DESCRIBE_URGENT_MS: u64 = 100;
 /// If a launch has no answer after this long, the provider's list of machines decides whether it succeeded.
 pub(super) const LAUNCH_SETTLES_AFTER_MS: u64 = 60_000;
-/// Ask the provider more often while a node is silent for longer than this.
+/// Ask the provider more often once a node has been silent for longer than this.
 const SUSPICIOUS_SILENCE_MS: u64 = 1_000;
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -107,9 +107,9 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
     }
 }
 
-/// Terminates strays. A stray is a machine of this cluster that has no record in the state, or whose record says that it has ended. There
-/// are two possible causes. A launch was recorded as failed although it succeeded. Or the cluster lost the record when it lost most of its
-/// managers, and was then recovered.
+/// Terminates strays. A stray is a machine of this cluster that has no record in the state, or whose record says that it has ended. This
+/// happens if a launch was recorded as failed although it succeeded, or if the record was lost when the cluster was recovered after losing
+/// most of its managers.
 fn end_strays(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for (operation, id) in input.observed.strays().iter().filter(|(operation, _)| is_stray(input, operation)) {
         let call = Call::Terminate { operation: *operation, id: id.clone() };
@@ -150,7 +150,7 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// How often to ask the provider because of this instance, in milliseconds.
+/// The interval at which this instance requires the provider to be polled, in milliseconds.
 fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let agrees = match instance.desired {
         InstanceDesired::Running => instance.state == InstanceState::Running,
@@ -165,7 +165,7 @@ fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
         return DESCRIBE_URGENT_MS;
     }
     let silent = input.now.mono.saturating_sub(input.observed.heard_at(node.id)) > SUSPICIOUS_SILENCE_MS;
-    // A stopped instance that should be stopped is no reason to ask often.
+    // An instance that is stopped on purpose does not need frequent polling.
     let calm = agrees && (instance.desired == InstanceDesired::Stopped || !silent);
     if calm { DESCRIBE_CALM_MS } else { DESCRIBE_ALERT_MS }
 }

@@ -1,4 +1,4 @@
-//! Remembers which calls for a launch may still be on their way to the provider.
+//! Tracks which launch calls may still be on their way to the provider.
 //!
 //! One launch can cause several calls, because a call without an answer is repeated. The provider may refuse one of these calls and carry
 //! out another. If the leader recorded the launch as failed after the refusal, the machine from the other call would have no record, and
@@ -45,7 +45,7 @@ impl Launches {
         self.0.get(&operation.index) == Some(&Calls::None)
     }
 
-    /// Whether all earlier calls for this launch must have reached the provider by the time `began`, at which the latest call began.
+    /// Whether all earlier calls for this launch are certain to have reached the provider before the latest call began (at `began`).
     /// `leads_since` is the time at which this node became the leader.
     pub fn is_last_call(&self, operation: OperationId, began: u64, leads_since: u64) -> bool {
         match self.0.get(&operation.index) {

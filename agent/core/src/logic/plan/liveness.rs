@@ -49,7 +49,7 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
 }
 
-/// Machines that should run, but whose nodes were silent for so long that their processes may hang.
+/// Machines that should be running, but whose nodes have been silent for so long that their processes may be hung.
 pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     let is_silent = |node: NodeId| {
         let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(node));
@@ -59,8 +59,8 @@ pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     meant_to_run.filter(|instance| instance.node.is_some_and(is_silent)).filter_map(|instance| instance.id.clone()).collect()
 }
 
-/// The reason why the node is lost, if the provider reports that its machine does not run, and the node has sent no message since that
-/// report.
+/// Returns a reason to mark the node as lost if the provider reports that its machine is not running, and the node has sent no message
+/// since that report.
 fn machine_gone(input: &PlanInput, node: &NodeRecord) -> Option<&'static str> {
     let instance = input.state.instance_of(node.id).filter(|i| i.id.is_some())?;
     let found = input.observed.found(instance.operation)?;

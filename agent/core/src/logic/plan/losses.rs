@@ -15,7 +15,7 @@ use crate::{
 /// The status has at most this many notes about `on_loss`.
 const NOTES_MAX: usize = 8;
 
-/// Begins at most one restore, because applying the command also restores all other volumes that services use together with this volume.
+/// Begins at most one restore, because one command restores not only this volume, but also every volume that services use together with it.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
     decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
@@ -38,7 +38,7 @@ pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
         let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
         let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
         let age = rough(input.stamp_ms().saturating_sub(at_ms));
-        Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` goes on with it"))
+        Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` restores it"))
     })
 }
 

@@ -2,8 +2,8 @@
 //!
 //! The plan ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
 //! second is that the machine's node was lost, or failed to join, for longer than `replace_after`. A node that a user started by hand
-//! counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes the end of an existing machine. Machines
-//! become surplus only when the wanted number of nodes is lowered.
+//! counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes an existing machine to be ended.
+//! Machines become surplus only when the wanted number of nodes is lowered.
 //!
 //! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
 //! is.
@@ -76,8 +76,8 @@ fn missing(input: &PlanInput) -> usize {
     nodes.max(managers)
 }
 
-/// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the time when it was first ready until it
-/// has been lost for a long time.
+/// Whether a node that a user started by hand counts as one of the wanted nodes. It starts to count when it first becomes ready, and stops
+/// once it has been lost for a long time.
 fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
     let is_there = match node.state {
@@ -117,7 +117,7 @@ fn launches_allowed(input: &PlanInput) -> usize {
     (input.state.settings.max_nodes as usize).saturating_sub(alive + billed_strays(input))
 }
 
-/// Ends the least valuable machines, and prefers the newest among equally valuable machines. The leader never ends its own machine, but a
+/// Ends the least valuable machines. Among equally valuable machines, the newest ends first. The leader never ends its own machine, but a
 /// later leader may.
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
@@ -154,9 +154,9 @@ fn worth(input: &PlanInput, instance: &InstanceRecord) -> u8 {
     }
 }
 
-/// Ends one machine whose node is lost, or has not joined, for too long; a launch then replaces the machine. Only one machine ends at a
-/// time, and only while launches succeed. Otherwise a network partition or a provider without capacity could make the cluster end all its
-/// machines, one after the other, and lose their disks.
+/// Ends one machine whose node has been lost for too long, or is taking too long to join. A launch then replaces the machine. Only one
+/// machine ends at a time, and only while launches succeed. Otherwise a network partition or a provider without capacity could make the
+/// cluster end all its machines, one after the other, and lose their disks.
 fn replace(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let Some(after_ms) = input.state.settings.replace_after_ms else { return };
     let watched_ms = input.now.mono.saturating_sub(input.observed.since);
@@ -193,7 +193,7 @@ fn end(input: &PlanInput, instance: &InstanceRecord, why: EndReason) -> Decision
     Decision::Propose(Command::InstanceSet { id, desired: InstanceDesired::Terminated })
 }
 
-/// The parameters of a launch that is decided now.
+/// The parameters for a new launch.
 ///
 /// The record of the launch contains all parameters, including the addresses of the managers that the new node contacts to join. Every
 /// leader repeats the launch from this record, because the provider recognizes a repeated launch only if it is identical.

@@ -9,8 +9,8 @@
 //! first transfers leadership if it must stop voting, or if its machine must end.
 //!
 //! If no node can take the seat of a lost voter, the voter is removed after a while, and the number of voters shrinks to the next odd
-//! number. So if the nodes of a group of five fail one after the other, even the last node still has a quorum. The voters that are alive
-//! always form a majority of the chosen set.
+//! number. So if five voters fail one after the other, even the last node still has a quorum. The voters that are alive always form a
+//! majority of the chosen set.
 //!
 //! If all voters are present and the set has been the same for a while, a clearly better node replaces a voter.
 
@@ -28,7 +28,7 @@ use crate::{
 const VOTER_SWAP_AFTER_MS: u64 = 30_000;
 /// A lost voter keeps its seat for this long if no other node can take it. Most machines restart in less time.
 const SHRINK_AFTER_MS: u64 = 60_000;
-/// The ranks of voters that were lost recently and long ago. Nodes with a lower rank are chosen first.
+/// The ranks for lost voters, depending on how long they have been lost. Nodes with a lower rank are chosen first.
 const LOST_RECENTLY: u8 = 4;
 const LOST_LONG_AGO: u8 = 10;
 
@@ -78,7 +78,7 @@ impl Chosen<'_> {
     }
 }
 
-/// An administrator's request to promote or demote a node, which is being checked and is not stored in the state yet.
+/// An administrator's request to promote or demote a node. The request is still being checked, and is not stored in the state yet.
 type Request = Option<(NodeId, Role)>;
 
 /// Whether a node can be promoted or demoted now.
@@ -165,8 +165,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     Chosen { voters, learners }
 }
 
-/// Adds nodes to `taken` until it has `seats` nodes, rank by rank. Within a rank, it next takes the node that scores best together with
-/// those already taken.
+/// Adds nodes to `taken` until it has `seats` nodes, rank by rank. Within a rank, picks the node that scores best in combination with those
+/// already taken.
 fn take_best<'a>(
     input: &PlanInput,
     from: &mut Vec<(u8, &'a NodeRecord)>,
@@ -276,8 +276,8 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         let Some(member) = node.member else { continue };
         if !node.seated {
             // The seat was never part of the group, and seat numbers are never reused. So no `RemoveMember` call is needed, and such a call
-            // could collide with a later attempt to give the node a seat. The node may have taken this seat meanwhile. In that case its
-            // reports name a seat that the state does not contain, and the leader then tells it to leave the seat.
+            // could collide with a later attempt to give the node a seat. The node may have taken this seat meanwhile. In that case it
+            // reports a seat that the state does not contain, and the leader then tells it to leave the seat.
             if !chosen.wants(member) {
                 decisions.push(Decision::Propose(Command::MemberClear(node.id)));
             }

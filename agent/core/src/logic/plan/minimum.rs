@@ -1,7 +1,7 @@
 //! Decides whether enough nodes are alive for services to run (`min_nodes`).
 //!
-//! With fewer nodes, tasks stop, pause or keep running, as `below_min` says. The cluster itself (membership, joins, launches) always
-//! continues. The leader counts the nodes; every node gets the result with its orders.
+//! With fewer nodes, tasks stop, pause or keep running, depending on `below_min`. The cluster itself (membership, joins, launches) always
+//! keeps working. The leader counts the nodes; every node gets the result with its orders.
 
 use super::{Decision, PlanInput};
 use crate::model::{command::Command, settings::BelowMin};

@@ -76,7 +76,7 @@ pub struct PlanInput<'a> {
     /// read.
     pub older_programs_ms: u64,
     pub has_provider: bool,
-    /// Where certificates are ordered. `None`: nowhere.
+    /// The authority from which certificates are ordered, or `None` if the cluster orders none.
     pub authority: Option<&'a CertificateAuthority>,
     /// See `limits::ORDER_WAITS_MS`.
     pub order_waits_ms: [u64; 5],
@@ -92,7 +92,7 @@ pub enum Decision {
     Call(Call),
 }
 
-/// A call that takes time. At most one call with the same key is under way.
+/// A call that takes time. At most one call per key is under way at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     Launch(OperationId),
@@ -260,7 +260,7 @@ impl PlanInput<'_> {
         self.clock.reading_for(HOUR_MS, self.now.mono)
     }
 
-    /// How long a node has been in its state, milliseconds.
+    /// How long a node has been in its current state, in milliseconds.
     fn in_state_ms(&self, node: &NodeRecord) -> u64 {
         self.waited_ms(node.since_ms)
     }

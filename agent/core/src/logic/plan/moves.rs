@@ -27,12 +27,12 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The nodes that the present step needs.
+/// The nodes that the current step needs.
 pub(super) fn nodes(moving: &Move) -> [NodeId; 2] {
     [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
 }
 
-/// Whether the present step may begin. Only the final copy has to wait: it begins when no task can write to the volumes any more.
+/// Whether the current step may begin. Only the final copy has to wait: it begins when no task can write to the volumes any more.
 pub(super) fn is_ready(state: &State, moving: &Move) -> bool {
     // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task may write.
     let may_write = |task: &TaskRecord| {

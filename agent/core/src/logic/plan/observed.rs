@@ -22,16 +22,16 @@ use std::collections::{BTreeMap, BTreeSet};
 /// A call that gets no answer for this long is forgotten, so that it can be made again.
 const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
-/// An instance is marked as unlisted once it is missing from this many consecutive answers of the provider, which span at least
+/// An instance is marked as unlisted once the provider has omitted it from this many consecutive answers, over a period of at least
 /// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
 const UNLISTED_AFTER: u32 = 3;
 const UNLISTED_AFTER_MS: u64 = 10_000;
 /// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
-/// How often the leader checks which pushed images no service needs.
+/// How often the leader looks for unused pushed images.
 const LOOK_AT_IMAGES_MS: u64 = 60_000;
-/// How long a leader tries to give its seat to another node after a request to remove the leader's node. This is longer than the client
-/// waits before it repeats the request.
+/// How long a leader tries to give its seat to another node after a request to remove the leader's node. This is longer than the client's
+/// retry interval.
 const STEP_DOWN_FOR_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,11 +46,11 @@ pub enum CallKey {
     RemoveMember(MemberId),
     Test(NodeId),
     DeleteVolume(u64),
-    /// By the volume's number.
+    /// Keyed by the volume's number.
     CopyVolume(u64),
-    /// At most one step towards a certificate is under way.
+    /// Only one step of a certificate order is under way at a time.
     Certificate,
-    /// The DNS records of one name at a time.
+    /// DNS records are set for only one name at a time.
     Dns,
 }
 
@@ -78,17 +78,17 @@ pub struct Found {
     absent_since: u64,
 }
 
-/// An instance that the state knows, to be compared with the provider's answer.
+/// An instance that is recorded in the state, to be compared with the provider's answer.
 #[derive(Clone, Debug)]
 pub struct Known {
     pub operation: OperationId,
     pub id: Option<String>,
-    /// True if the instance's node has sent messages recently, or if its launch was not answered yet. Then it proves nothing if the
-    /// provider's answer omits the instance.
+    /// True if the instance's node has sent messages recently, or if its launch was not answered yet. In that case, its absence from the
+    /// provider's answer proves nothing.
     pub expected: bool,
 }
 
-/// Launches that the provider refused since its last successful one.
+/// The launches that the provider has refused since the last successful launch.
 #[derive(Clone, Debug, Default)]
 struct Refusals {
     count: u32,
@@ -118,9 +118,10 @@ pub struct Observed {
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub attachment: Attachment,
-    /// For each service with a rollout: the new version, and since when this leader has seen the rollout with no image being fetched.
+    /// For each service with a rollout: the new version, and the time from which this leader measures the rollout. That time is reset while
+    /// an image is being fetched.
     rolling: BTreeMap<String, (u64, u64)>,
-    /// Instances that the provider bills, but that had no live record in the state.
+    /// Instances that are being billed, but had no live record in the state.
     strays: Vec<(OperationId, String)>,
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
@@ -186,7 +187,7 @@ impl Observed {
         &self.reach
     }
 
-    /// Records how long the node waits for answers to its reports, as the node itself reports it.
+    /// Records the round-trip time of the node's reports, as measured by the node itself.
     pub fn record_round_trip(&mut self, node: NodeId, round_trip_ms: u32) {
         self.round_trips.insert(node, round_trip_ms);
     }
@@ -195,7 +196,7 @@ impl Observed {
         self.round_trips.get(&node).copied()
     }
 
-    /// Records which Unix users the node's tasks run as, as the node itself reports it.
+    /// Records which Unix users run the node's tasks, according to the node itself.
     pub fn runs_tasks_as(&mut self, node: NodeId, users: TaskUsers) {
         self.task_users.insert(node, users);
     }
@@ -301,7 +302,7 @@ impl Observed {
         self.refusals = Refusals::default();
     }
 
-    /// The provider's reason for refusing the last launch, if it refused it.
+    /// If the provider refused the last launch, returns its reason.
     pub fn refusal(&self) -> Option<&str> {
         (self.refusals.count > 0).then_some(self.refusals.why.as_str())
     }
@@ -323,7 +324,7 @@ impl Observed {
         self.found.entry(operation).or_default()
     }
 
-    /// Records the provider's list of machines. The call for the list began at `began`.
+    /// Records the provider's list of machines. `began` is the time at which the list was requested.
     pub fn described(&mut self, seen: &[InstanceSeen], known: &[Known], began: u64) {
         self.described_at = Some(began);
         let is_known = |seen: &InstanceSeen| known.iter().any(|k| seen.operation == Some(k.operation));
@@ -355,13 +356,13 @@ impl Observed {
         self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
     }
 
-    /// Instances that the provider bills, but that had no live record in the state. The plan decides which of them belong to this cluster
-    /// and must end.
+    /// Instances that are being billed, but had no live record in the state. The plan decides which of them belong to this cluster and must
+    /// end.
     pub fn strays(&self) -> &[(OperationId, String)] {
         &self.strays
     }
 
-    /// Machines that the provider bills, but that had no live record when it was last asked.
+    /// Machines that are being billed, but had no live record when the provider was last asked.
     pub fn unaccounted(&self) -> &[OperationId] {
         &self.unaccounted
     }
@@ -420,7 +421,7 @@ impl Observed {
         }
     }
 
-    /// Since when this leader has seen that no service needs this pushed image.
+    /// When this leader first noticed that this pushed image is unused.
     pub fn image_unused_since(&self, name: &str) -> Option<u64> {
         self.unused_images.get(name).map(|(_, since)| *since)
     }
@@ -446,7 +447,7 @@ impl Observed {
         self.rolling.get(service).filter(|(rolls, _)| *rolls == version).map(|(_, since)| *since)
     }
 
-    /// When the next step towards a name's certificate may be made.
+    /// The earliest time for the next step of this name's certificate order.
     pub fn order_due(&self, name: &str) -> u64 {
         self.orders.get(name).map_or(0, |tries| tries.not_before)
     }

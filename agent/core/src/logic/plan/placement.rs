@@ -85,7 +85,7 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// Reserves room for one task of the service, on the node `among` if it is given.
+    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only that node is considered.
     ///
     /// # Errors
     /// Why no node is suitable, as one sentence.
@@ -139,7 +139,7 @@ impl<'a> FreeCapacity<'a> {
     /// The node on which a service must run because its volumes are there; `None`: any node.
     ///
     /// # Errors
-    /// The volumes are on different nodes, or their node takes no tasks.
+    /// The volumes are on different nodes, or their node does not accept tasks.
     pub fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
         let mut found = spec.data().filter_map(|name| Some((name, *self.volumes.get(name)?)));
         let Some((first, node)) = found.next() else { return Ok(None) };

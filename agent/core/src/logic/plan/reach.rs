@@ -4,9 +4,9 @@
 //! be a manager. The leader can detect such a node only by trying to connect to it. The leader tries to connect when a node joins, when its
 //! address changes, and then once a minute, or every 2 s after a failure.
 //!
-//! The other direction can fail, too: a node finds the leader at one of the node's seeds (the addresses that it is configured to try), but
-//! not at the address that the leader advertises. Then the leader would never get the node's answers to Raft messages. The node's reports
-//! say whether it reaches that address.
+//! The other direction can fail, too: a node may reach the leader through a seed (an address from the node's configuration), but not at the
+//! address that the leader advertises. Then the leader would never get the node's answers to Raft messages. The node's reports say whether
+//! it reaches that address.
 
 use super::{Call, CallKey, Decision, PlanInput, reached::ALIVE_WITHIN_MS};
 use crate::model::{ids::NodeId, io::Obstacle, node::NodeRecord, notice::Problem};
@@ -37,7 +37,7 @@ pub fn unreachable(input: &PlanInput) -> BTreeMap<NodeId, String> {
 }
 
 impl PlanInput<'_> {
-    /// How long this leader could not call the node, or the node could not call this leader, in milliseconds. `None`: no such failure is
+    /// How long calls between this leader and the node have been failing, in either direction, in milliseconds. `None`: no such failure is
     /// known.
     pub(super) fn unreachable_ms(&self, node: &NodeRecord) -> Option<u64> {
         let reach = self.observed.reach();
@@ -52,7 +52,7 @@ impl PlanInput<'_> {
         Some(format!("{name} cannot reach {other} at {address}: is the port open, and is that the address of {other}?"))
     }
 
-    /// Whether a node is alive, and calls between this leader and the node work, as far as is known.
+    /// Whether a node is alive, and no calls between this leader and the node are known to fail.
     pub(super) fn can_take_part(&self, node: &NodeRecord) -> bool {
         self.is_alive(node) && self.unreachable_ms(node).is_none()
     }

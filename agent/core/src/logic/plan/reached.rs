@@ -9,9 +9,9 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// The leader's wait after a successful attempt to connect, before it tests the node again.
+/// How long the leader waits before it tests a node again after a successful connection attempt.
 const TEST_AGAIN_MS: u64 = 60_000;
-/// The leader's wait after a failed attempt to connect, before it tests the node again.
+/// How long the leader waits before it tests a node again after a failed connection attempt.
 const RETRY_MS: u64 = 2_000;
 /// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
 /// leader.
@@ -19,11 +19,11 @@ pub(super) const ALIVE_WITHIN_MS: u64 = 2_500;
 /// A node that has not reached the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
 const NO_WAY_BACK_MS: u64 = 15_000;
 
-/// To which nodes this leader can connect, and which of them can connect to the leader.
+/// Which nodes this leader can connect to, and which of them can connect back.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     known: BTreeMap<NodeId, Known>,
-    /// The nodes that do not reach the leader at its address, and since when.
+    /// The nodes that cannot reach the leader at its address, and since when.
     no_way_back: BTreeMap<NodeId, u64>,
 }
 
@@ -138,6 +138,6 @@ mod tests {
         let mut reach = Reach::default();
         reach.tested(NODE, "a:1".into(), None, 0, 0);
         failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
-        assert!(reach.is_reached(NODE), "the node has just come back");
+        assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");
     }
 }

@@ -1,4 +1,4 @@
-//! Services with a schedule: begins a run when its time has come.
+//! Plans services that have a schedule: starts each run when it is due.
 //!
 //! A run is never retried, even if it fails. The service runs again only at its next scheduled time. If its node is lost, the run has
 //! failed.
@@ -54,7 +54,8 @@ pub(super) fn plan<'a>(
     None
 }
 
-/// Whether the task may still run. Returns false for an unwanted task on a lost node, because that node ends the task when it comes back.
+/// Whether the task might still be running. Returns false for an unwanted task on a lost node, because that node ends the task when it
+/// comes back.
 fn goes_on(input: &PlanInput, task: &TaskRecord) -> bool {
     let is_away = input.state.nodes.get(&task.node).is_none_or(|node| node.state == NodeState::Lost);
     !task.seen.state.ended() && (task.wanted || !is_away)

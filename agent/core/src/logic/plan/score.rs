@@ -7,9 +7,9 @@
 //! | latency | −4 for each doubling of the round trip of its reports above 8 ms, if it is known |
 //! | zones | −24 for each pair of voters with the same label `zone` |
 //!
-//! A manager has the cluster's keys, so a node must gain little by lying about itself. The memory size comes from the provider. If no
-//! provider knows it, the score uses the size that the node itself reports. That size is used only to fill a free seat, and only once the
-//! node has reported the same size for ten minutes. What a node reports about itself never lets it replace a voter that is present. The
+//! A manager has the cluster's keys, so lying about itself must not give a node much of an advantage. The memory size comes from the
+//! provider. If no provider knows it, the score uses the size that the node itself reports. That size is used only to fill a free seat, and
+//! only once the node has reported the same size for ten minutes. Self-reported values never allow a node to replace a live voter. The
 //! exception is its label `zone`, which the node may choose unless its token forbids that.
 //!
 //! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the set gains `CLEARLY_BETTER` points. This
@@ -35,14 +35,14 @@ const PER_LATENCY_DOUBLING: u32 = 4;
 const ROUND_TRIP_GOOD_MS: u32 = 8;
 const SAME_ZONE: i64 = 24;
 
-/// The points of one node, without those for zones.
+/// The points of one node, excluding the zone penalty.
 pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
     let memory = provided_memory(input, node).or_else(|| input.observed.claimed_memory(node.id, input.now.mono));
     count(input, node, memory.unwrap_or(0), input.observed.round_trip_ms(node.id).unwrap_or(0))
 }
 
 /// Returns the points that a set of voters gains if `better` replaces the voter at index `place`. The candidate could lie about its memory
-/// and its round trip. So if a value comes only from the candidate itself, it is treated as no better than the value of the replaced voter.
+/// and its round trip. So a value that only the candidate itself reports can at best equal the value of the replaced voter.
 pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
     let worse = voters[place];
     let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();

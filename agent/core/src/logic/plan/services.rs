@@ -2,7 +2,7 @@
 //!
 //! Nothing is stored between two plans. Each plan derives everything from the records: which tasks stay, which must be replaced, how many
 //! may be replaced now, and whether the new version works. So a new leader continues where the last one stopped.
-//! - A task *stays* if it has the version that should run, on a node that may keep it.
+//! - A task *stays* if it has the desired version and is allowed to remain on its node.
 //! - A task *leaves* if its version is replaced or it must leave its node. It counts as a copy until its replacement is up.
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
@@ -22,11 +22,11 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Tasks move away from a node that is lost for longer than this. If the node returns earlier, it keeps its tasks.
+/// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
-/// An update stops if a new task has ended this often without ever being up. With the default `backoff`, that takes 8 s. This gives some
-/// time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
+/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. A program
+/// that exits because its database is not ready yet thus gets some time, but a broken program is still noticed soon.
 const TRIES: u32 = 5;
 
 /// Why copies are missing, by service.
@@ -107,7 +107,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         let waits = input.state.waits_for_others(service);
         look.unplaced.extend(waits.clone());
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
-            // New tasks could not start, so the running ones stay.
+            // New tasks would be unable to start, so keep the running ones.
             (Some(why), _) => look.unplaced.push(why),
             // The update waits, and there is no older version that could run meanwhile.
             (None, _) if waits.is_some() && look.target == service.version => {}
@@ -129,7 +129,7 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
     for task in input.state.tasks.values().filter(|task| !stays(task)) {
         let command = match input.state.nodes.get(&task.node) {
-            // A finished task does not run again, although its node is gone.
+            // A finished task does not run again, even if its node is gone.
             None if task.wanted && is_over(input.state, task) => continue,
             None => Command::TaskForget(task.number),
             Some(_) if !task.wanted && task.seen.state.ended() => Command::TaskForget(task.number),
@@ -143,7 +143,7 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
 }
 
 impl PlanInput<'_> {
-    /// Whether the node is lost for so long that its tasks move.
+    /// Whether the node has been lost for so long that its tasks must move.
     fn is_given_up(&self, node: &NodeRecord) -> bool {
         node.state == NodeState::Lost && self.in_state_ms(node) >= TASKS_MOVE_AFTER_MS
     }
@@ -152,7 +152,7 @@ impl PlanInput<'_> {
 struct ServicePlan<'a> {
     input: &'a PlanInput<'a>,
     service: &'a ServiceRecord,
-    /// The version in which missing copies are started.
+    /// The version to use when starting missing copies.
     target: u64,
     stays: Vec<&'a TaskRecord>,
     leaves: Vec<&'a TaskRecord>,
@@ -199,7 +199,7 @@ impl<'a> ServicePlan<'a> {
     fn new(input: &'a PlanInput<'a>, service: &'a ServiceRecord, room: &FreeCapacity<'a>) -> ServicePlan<'a> {
         let state = input.state;
         // An update that waits for another service is treated like a stopped update: the copies of the old version keep running, and lost
-        // copies are replaced in the old version.
+        // copies are replaced with copies of the old version.
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.waits_for_others(service).is_some();
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
@@ -209,7 +209,7 @@ impl<'a> ServicePlan<'a> {
             (service.spec().update.start_first && service.spec().may_start_first(), state.desired(service) as usize);
         let mut look =
             ServicePlan { input, service, target, stays: vec![], leaves: vec![], commands: vec![], unplaced: vec![], desired, start_first };
-        // The free capacity that is left when the tasks that must move have their new places.
+        // The capacity that remains after reserving room for the tasks that must move.
         let mut moved = None;
         for task in tasks {
             let (over, bound) = (is_over(state, task), bound(state, task));
@@ -221,7 +221,7 @@ impl<'a> ServicePlan<'a> {
             let must_move = emptied && bound.is_none();
             look.unplaced.extend(bound.filter(|_| emptied));
             let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
-            // Stop the task now. Because it does not run, its replacement does not have to start first.
+            // Stop the task now. It is not up, so its replacement does not have to start first.
             if failed_update || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
                 look.stop(task);
             } else if must_move || (!stopped && task.version != service.version) {
@@ -260,13 +260,13 @@ impl<'a> ServicePlan<'a> {
         room.place(&self.service.name, self.target, self.spec(), None).is_ok()
     }
 
-    /// Whether a new copy will fit beside the old copies once the tasks that are ending have ended. If so, no old copy needs to stop first.
+    /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so, no old copy needs to stop first.
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         self.start_first && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Stops old tasks whose successors have no room beside them. A task that is up is stopped only if the stop frees enough room for its
-    /// successor.
+    /// Stops old tasks if there is no room to run their successors alongside them. A task that is up is stopped only if the stop frees
+    /// enough room for its successor.
     ///
     /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
     fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
@@ -311,14 +311,14 @@ impl<'a> ServicePlan<'a> {
         self.service.spec().update.parallel.max(1) as usize
     }
 
-    /// Plans a service with a number of copies, which may run on any node with room.
+    /// Plans a service with a fixed number of copies, which may run on any node with room.
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
         let (up, stays) = (self.stays.iter().filter(|t| t.is_up()).count(), self.stays.len());
         // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
         // block these moves, so it is not counted as a copy that is still starting (`coming`).
         let ending = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
         let mut coming = stays - up - ending;
-        // Place copies that have no task yet at once, without a limit.
+        // Place all missing copies immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
         let mut placed = true;
         for _ in 0..missing {
@@ -385,7 +385,7 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Plans a service that runs one copy on each node that may have one.
+    /// Plans a service that runs one copy on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let (state, service) = (self.input.state, self.service);
         let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
@@ -452,8 +452,8 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn failure(&self) -> Option<String> {
-        // While the update waits for another service, older tasks stay. They may have failed long ago, so check only the tasks of the new
-        // version.
+        // Older tasks are kept while the update waits for another service. They may have failed long ago, so check only the tasks of the
+        // new version.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
         if let Some(task) = new().find(|t| has_failed(t)) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());

@@ -55,7 +55,7 @@ pub(super) fn is_outdated(state: &State, node: &NodeRecord) -> bool {
     node.commands_known < state.kinds_in_use.max(state.kinds_allowed())
 }
 
-/// The nodes that have missed an upgrade, for example because they were lost when it was finished.
+/// Adds a problem for each node that has missed an upgrade, for example because the node was lost at the time the upgrade was finished.
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     for node in input.state.nodes.values().filter(|node| input.is_alive(node) && is_outdated(input.state, node)) {
         let name = &node.name;
@@ -72,7 +72,7 @@ pub fn note(input: &PlanInput) -> Option<String> {
     }
     let old: Vec<&str> = counted(input.state, input.membership).filter(|n| n.commands_known < newest).map(|n| n.name.as_str()).collect();
     if !old.is_empty() {
-        return Some(format!("an upgrade is in progress: not upgraded yet: {}; run `disco upgrade` to continue", old.join(", ")));
+        return Some(format!("an upgrade is in progress (not upgraded yet: {}); run `disco upgrade` to continue", old.join(", ")));
     }
     let left =
         input.older_programs_ms.saturating_sub(input.now.mono.saturating_sub(input.observed.kinds_since().unwrap_or(input.now.mono)));

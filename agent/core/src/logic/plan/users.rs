@@ -1,7 +1,7 @@
 //! Warns administrators in advance if services will run as a different Unix user.
 //!
-//! Machines that were installed by an earlier release run all tasks as the node's own user. When such a machine gets a runner with root's
-//! rights, each service gets its own Unix user. The service can then no longer use files that belong to the node's own user.
+//! Machines that were installed by an earlier release run all tasks as the node's own user. When such a machine gets a runner with root
+//! privileges, each service gets its own Unix user. The service can then no longer use files that belong to the node's own user.
 
 use super::PlanInput;
 use crate::model::{
@@ -57,7 +57,7 @@ fn with_users<'a>(input: &'a PlanInput, users: TaskUsers) -> impl Iterator<Item 
     nodes.filter_map(|(node, _)| input.state.nodes.get(node))
 }
 
-/// The command that gives the machine a runner with root's rights.
+/// The command that gives the machine a runner with root privileges.
 fn how_to_replace(node: &NodeRecord) -> String {
     match &node.instance {
         Some(instance) => format!("`disco instance terminate {instance}`, which replaces the machine,"),

@@ -1,14 +1,14 @@
-//! The log after the last compaction, in memory: raft-rs reads its entries from here.
+//! An in-memory copy of the log since the last compaction. raft-rs reads its entries from here.
 //!
-//! The process reads the store on disk only when it starts, so the log must also be in memory. Compaction limits its size
-//! (`limits::LOG_BYTES_MAX`). A peer that needs older entries gets the snapshot instead.
+//! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits its size (`limits::LOG_BYTES_MAX`). A
+//! peer that needs older entries gets the snapshot instead.
 
 use crate::model::limits::LOG_ENTRIES_KEPT;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::{cell::Cell, collections::VecDeque, sync::Arc};
 
-/// Maximum bytes of entries that are kept from before the snapshot.
+/// The maximum total size of the entries that are kept although the snapshot already covers them.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) struct MemoryLog {

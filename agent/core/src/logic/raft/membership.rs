@@ -11,9 +11,9 @@ pub struct Membership {
     /// Voters of the configuration that the group is leaving. If there are any, the configuration is joint: a decision needs a majority of
     /// the old voters and a majority of the new voters.
     pub outgoing: Vec<MemberId>,
-    /// True on the leader while a change is proposed but not applied yet. Also true while a change is applied, but this node has not yet
-    /// stored durably that the change is committed. If the node restarted at that point, it would still need the old members. So no member
-    /// may give up its seat yet.
+    /// True on the leader while a change is proposed but not applied yet. Also true after a change has been applied, until this node has
+    /// durably recorded that the change is committed. If the node restarted at that point, it would still need the old members. So no
+    /// member may give up its seat yet.
     pub pending: bool,
 }
 
@@ -50,7 +50,8 @@ pub enum Change {
         learners: Vec<MemberId>,
         remove: Vec<MemberId>,
     },
-    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not always carry out its automatic leave.
+    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not reliably leave the joint configuration
+    /// automatically.
     LeaveJoint,
     RemoveLearner(MemberId),
 }

@@ -1,4 +1,4 @@
-//! The adapter over raft-rs: the only module that uses it.
+//! The adapter for raft-rs. No other module uses that crate.
 //!
 //! It turns each `Ready` (raft-rs' bundle of pending work) into ordered outputs: messages that may be sent now, one batch to make durable,
 //! messages that must wait until that batch is durable, and entries to apply. Only one batch is written at a time. New data is collected
@@ -122,8 +122,8 @@ pub struct Consensus {
     forgetful: Option<MemberId>,
 }
 
-/// The batch that starts a new group of one: a snapshot at `index` whose only member is this voter. The first membership cannot be a log
-/// entry, because such an entry only changes a membership that already exists.
+/// Returns the batch that starts a new single-member group: a snapshot at `index` with `member` as the only voter. The first membership
+/// cannot be a log entry, because such an entry only changes a membership that already exists.
 pub fn originate(member: MemberId, index: u64, term: u64, state: Arc<Vec<u8>>) -> Batch {
     let conf = ConfState::from((vec![member.0], vec![]));
     let hard_state = HardState { term, commit: index, ..HardState::default() };
@@ -348,9 +348,9 @@ impl Consensus {
             self.node.mut_store().hard_state = hard_state.clone();
             self.unsaved_commit = true;
         }
-        // A new commit index alone may wait for the next batch, because a restarted node learns it again from the leader or the entries.
-        // But the commit of a membership change is saved now. If a voter is lost permanently, the remaining voters may need to know that
-        // the change is complete.
+        // If only the commit index has changed, saving it can wait for the next batch, because a restarted node learns it again from the
+        // leader or the entries. But the commit of a membership change is saved now. If a voter is lost permanently, the remaining voters
+        // may need to know that the change is complete.
         let changes = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let membership = ready.committed_entries().iter().any(changes);
         let save = ready.must_sync() || batch.snapshot.is_some() || !batch.entries.is_empty() || membership;

@@ -1,6 +1,6 @@
 //! Protects the group from a member whose disk has lost votes or entries that the member had promised to keep (`docs/decisions/0012`).
 //!
-//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts the member's part in
+//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts how the member takes part in
 //! elections, and lets the leader send forgotten entries again.
 
 use super::Consensus;
@@ -13,8 +13,8 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// Values for the `context` field of a rejection. Both values ask the leader to probe again where this member's log ends. `FORGOTTEN` also
-/// says that entries are certainly missing. An older build ignores such a rejection.
+/// Values for the `context` field of a rejection. Both values ask the leader to probe for the end of this member's log again. `FORGOTTEN`
+/// also says that entries are certainly missing. An older build ignores such a rejection.
 const FORGOTTEN: &[u8] = b"forgotten";
 const UNSURE: &[u8] = b"unsure";
 
@@ -58,7 +58,7 @@ impl Consensus {
         LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
     }
 
-    /// Returns the member that was just found to have lost entries that it had acknowledged. That member may be this one.
+    /// If a member was just found to have lost acknowledged entries, returns that member. It may be this member itself.
     pub fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
@@ -84,7 +84,7 @@ impl Consensus {
         message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
     }
 
-    /// Returns whether raft-rs may get the message.
+    /// Returns whether the message may be passed on to raft-rs.
     pub(super) fn screen(&mut self, message: &mut Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {

@@ -67,8 +67,7 @@ impl Consensus {
         Membership::from_raft(&self.node.store().conf, self.node.raft.has_pending_conf() || self.would_forget_change())
     }
 
-    /// Whether this node has not yet stored durably that the newest membership change is committed. A crash would then make it forget the
-    /// commit.
+    /// Whether a crash would make this node forget that the newest membership change is committed, because that fact is not durable yet.
     pub fn would_forget_change(&self) -> bool {
         self.reconfigured_in.is_some()
     }

@@ -21,8 +21,8 @@ impl Replica {
     }
 
     fn access_now(&self) -> Access {
-        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that has not applied the membership change yet
-        // would refuse the messages of a candidate that it may have to elect.
+        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is still unaware of the membership change
+        // would refuse messages from a candidate that needs its vote.
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
             self.state.nodes.values().map(|n| (n.id, n.public_key.clone(), n.member.is_some())).collect();
         for peer in self.contact.managers() {

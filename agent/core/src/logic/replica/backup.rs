@@ -70,7 +70,8 @@ impl Replica {
         self.state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
     }
 
-    /// A number that changes when the bucket needs a new backup: every night, and after a copy of a volume, a new secret or new modules.
+    /// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
+    /// or new modules are applied.
     fn backup_mark(&self) -> u64 {
         let night = period_begin(self.clock.reading(self.now.mono), DAY_MS, &Zone::parse(&self.config.time_zone).unwrap_or(Zone::UTC));
         let copies = self.state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
@@ -132,7 +133,7 @@ impl Replica {
             return self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done });
         }
         if let Some(why) = self.state.why_not_new() {
-            return self.refuse(ticket, "exists", format!("only a new cluster takes a backup, and {why}"));
+            return self.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
         }
         // Wait until all entries are applied, because an unapplied entry may admit a second node.
         let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);

@@ -23,15 +23,15 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// The name under which the key of the account is encrypted. It contains a space, so no host name is equal to it.
+/// The name under which the key of the account is encrypted. It contains a space, so it cannot collide with a host name.
 const ACCOUNT: &str = "acme account";
 
-/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (some minutes), the order
+/// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (a few minutes), the order
 /// begins even if this node cannot connect to the name's addresses.
 const LOOKS_BEFORE_ORDER: u32 = 8;
 
-/// After this many failed checks of a name, which take some seconds, the status shows the reason. The first failures are not shown, because
-/// in a new cluster the first checks come too early to succeed.
+/// Once this many checks of a name have failed (after several seconds), the status shows the reason. The first failures are not shown,
+/// because in a new cluster the first checks come too early to succeed.
 const LOOKS_BEFORE_REPORT: u32 = 4;
 
 /// If a certificate that the user supplied has expired according to the cluster's clock, it is read again after this long, because the
@@ -39,12 +39,12 @@ const LOOKS_BEFORE_REPORT: u32 = 4;
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
 impl Replica {
-    /// Where certificates are ordered. `None`: nowhere.
+    /// The authority from which certificates are ordered, or `None` if the cluster orders none.
     pub(super) fn authority(&self) -> Option<&CertificateAuthority> {
         self.state.settings.certificates.as_ref().or(self.config.authority.as_ref())
     }
 
-    /// Makes the next step towards a certificate.
+    /// Performs the next step in obtaining a certificate.
     pub(super) fn ask_authority(&mut self, step: &CertificateStep) {
         let (Some(call), Some(leading)) = (self.certificate_call(step), &mut self.leading) else { return };
         let id = leading.observed.begin(CallKey::Certificate, self.now.mono);

@@ -59,8 +59,8 @@ pub struct Config {
     /// this node leads only if no other node can. It also writes no snapshot, because a wrong snapshot would survive a rollback to the
     /// previous program.
     ///
-    /// The value is the newest kind of command that the previous program understands. This node reports no newer kind, because the previous
-    /// program may run again.
+    /// The value is the newest kind of command that the previous program understands. This node does not claim to understand any newer
+    /// kind, because the previous program may run again.
     pub on_trial: Option<u32>,
     pub task_users: TaskUsers,
     /// The rule of the machine's time zone (see `Zone::parse`). An empty rule means UTC.
@@ -125,11 +125,11 @@ pub struct Timings {
     pub join_expires_ms: u64,
     /// How long nodes can still return to the previous program, once every node runs the newer build.
     pub older_programs_ms: u64,
-    /// The cluster's time is set back after most voters' clocks were behind it for this long.
+    /// The cluster's time is set back once most voters' clocks have been behind it for this long.
     pub set_back_after_ms: u64,
     /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once it has been absent this long.
     pub notice_after_ms: u64,
-    /// Minimum time for which answers to requests are remembered.
+    /// Answers to requests are remembered for at least this long.
     pub answers_kept_ms: u64,
     /// How long to wait after the first failed order for a certificate, the second one, and so on.
     pub order_waits_ms: [u64; 5],

@@ -45,15 +45,15 @@ pub(super) struct Contact {
     silent: BTreeMap<NodeId, u64>,
     /// When this node last heard from each member.
     heard_at: BTreeMap<MemberId, u64>,
-    /// Since when this member knows no leader.
+    /// Since when this member has been without a leader.
     leaderless_since: Option<u64>,
     next_report: u64,
     asked_at: Option<u64>,
     /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
     sent: Option<Now>,
-    /// Round trip of the reports. It is smoothed, because the first report to a leader also takes the time of the handshake.
+    /// Round trip of the reports. It is smoothed, because the first report to a leader also includes the handshake.
     round_trip_ms: Option<u32>,
-    /// The last leader that answered a report of this process.
+    /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
 }
 
@@ -123,8 +123,7 @@ impl Contact {
         self.senders.insert(member, node);
     }
 
-    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once the map has twice the maximum number of
-    /// managers.
+    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once it holds `2 * MANAGERS_MAX` of them.
     pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
         if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
             self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
@@ -183,7 +182,7 @@ impl Replica {
         self.is_silent(member) || quiet && self.leaderless_for_ms() >= LEADER_SILENT_MS
     }
 
-    /// How long this member has known no leader, milliseconds.
+    /// How long this member has been without a leader, in milliseconds.
     pub(super) fn leaderless_for_ms(&self) -> u64 {
         self.contact.leaderless_since.map_or(0, |since| self.now.mono.saturating_sub(since))
     }
@@ -271,7 +270,7 @@ impl Replica {
 
     pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
         // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
-        // So try that address first, because the other members must learn that this node is a clone before they learn its address.
+        // So try that address first, because the clone must be detected before the other members learn its address.
         let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));

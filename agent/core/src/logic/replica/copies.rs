@@ -22,8 +22,8 @@ use crate::{
 const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Replica {
-    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan, so that there is nothing to
-    /// do.
+    /// Starts the copy, restore or move of this volume. Returns `None` if there is nothing to do, because the state has changed since the
+    /// plan was made.
     pub(super) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
         let keeper = match self.state.repository(repository)?.keeper {
             Keeper::Node(node) => Ok(Access::Node(self.with_address(node)?)),
@@ -152,7 +152,7 @@ impl Replica {
         };
         let change = match (outcome, step) {
             (CopyOutcome::Copied(copy), _) if copy.snapshot.len() != 64 || !copy.snapshot.bytes().all(|byte| byte.is_ascii_hexdigit()) => {
-                failed("the volume's node names a copy that cannot exist", false)
+                failed("the volume's node reported an invalid snapshot id", false)
             }
             (CopyOutcome::Copied(copy), Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: copy.snapshot },
             (CopyOutcome::Filled, Some((_, step))) => VolumeChange::Moved { repository, step, snapshot: String::new() },

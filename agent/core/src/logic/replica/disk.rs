@@ -1,6 +1,6 @@
 //! Notices slow and full disks of managers, so that administrators learn why elections fail or a node stops.
 //!
-//! A manager must store a vote or an entry before it answers. So its disk delays elections and writes.
+//! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
 
 use super::Replica;
 use crate::model::{ids::NodeId, io::DiskFacts, notice::Problem, units::size};
@@ -16,7 +16,7 @@ const HEARD_WITHIN_MS: u64 = 10_000;
 pub(super) struct Disks {
     /// When the current write began; `None` if no write is in progress.
     begun: Option<u64>,
-    /// The slowest writes of this window and of the one before, in milliseconds.
+    /// The duration of the slowest write in the current and in the previous time window, in milliseconds.
     slowest: [u64; 2],
     window_since: u64,
     /// The number of free bytes. Set only if the disk is almost full.

@@ -11,18 +11,18 @@ use std::collections::BTreeMap;
 
 /// Two processes count as running at once if their messages overlap for longer than this. Delayed messages can cause a shorter overlap.
 const OVERLAP_MS: u64 = 2_000;
-/// A node gets a new address only after its former process was silent for this long.
+/// A node's new address is accepted only after its former process has been silent for this long.
 const SILENT_MS: u64 = 3_000;
 /// Like `SILENT_MS`, but for a process that is known to be a copy. The wait is longer so that the copy does not take over while the
 /// original machine merely restarts.
 const COPY_WAITS_MS: u64 = 60_000;
-/// The status reports that a node runs twice until one of the two processes has been silent for this long.
+/// The status keeps reporting a duplicated node until one of its two processes has been silent for this long.
 const NAMED_MS: u64 = 10_000;
 const PROCESSES_MAX: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    /// The last processes of each node, in the order in which they were first heard.
+    /// The most recent processes of each node, in the order of their first messages.
     heard: BTreeMap<NodeId, Vec<Process>>,
     /// The times of the first and the last refusal of this node's own reports.
     refused: Option<(u64, u64)>,
@@ -92,7 +92,7 @@ impl Replica {
         let (own, now) = (&processes[place], self.now.mono);
         let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
             _ if other_place == place => false,
-            // If both have new addresses, the one that was heard first keeps the place.
+            // If both have new addresses, the one whose first message arrived earlier is treated as the real node.
             _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
             (true, true) => other.last + COPY_WAITS_MS > now,
             (true, false) => other.last + SILENT_MS > now,
@@ -100,7 +100,7 @@ impl Replica {
             (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
             (false, false) => false,
         };
-        // A new leader may not have heard the other process yet.
+        // A new leader may not have heard from the other process yet.
         has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
     }
 

@@ -36,8 +36,8 @@ impl Replica {
         self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
     }
 
-    /// Adds entries for hidden nodes to a node's link table: the connections that the node must open, and the relaying. Only the leader
-    /// knows which nodes are hidden.
+    /// Adds entries for hidden nodes to a node's link table: the connections that the node must open, and which connections are relayed.
+    /// Only the leader knows which nodes are hidden.
     pub(super) fn add_hidden_nodes(&self, node: NodeId, links: &mut LinkTable) {
         let Some(leading) = &self.leading else { return };
         let hidden: BTreeSet<NodeId> = self.state.nodes.values().filter(|node| leading.cannot_call(node)).map(|node| node.id).collect();

@@ -1,4 +1,4 @@
-//! Images of containers: which of them this node must have, and which nodes it can get an image from.
+//! Determines which container images this node must have, and which nodes it can get an image from.
 
 use super::Replica;
 use crate::model::{
@@ -10,7 +10,7 @@ use crate::model::{
 };
 
 impl Replica {
-    /// Sends the image driver the list of images that this node must keep, if the list changed. The list of a worker is empty.
+    /// Sends the image driver the list of images that this node must keep, if the list changed. On a worker, the list is empty.
     pub(super) fn refresh_images(&mut self) {
         let images = if self.consensus.is_some() { self.state.images_of_managers() } else { Vec::new() };
         if images != self.images {

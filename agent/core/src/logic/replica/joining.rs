@@ -1,4 +1,4 @@
-//! Requests from machines without a certificate: to join with a token, and to check whether a token is valid.
+//! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
 use super::Replica;
 use crate::{
@@ -69,7 +69,8 @@ impl Replica {
         let Some(keyring) = &self.config.keyring else {
             return self.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
-        // Machines that an earlier build launched can only send the token itself.
+        // Machines that were launched by an earlier build send the token itself instead of a proof. Accept that only until the upgrade is
+        // finished.
         if token.sent && self.state.allows(token::KIND_OF_KEYS) {
             return self.refuse(
                 ticket,

@@ -1,4 +1,4 @@
-//! The request with which the leader asks the provider for a machine.
+//! Builds the leader's request to the provider to launch a machine.
 
 use super::Replica;
 use crate::{

@@ -1,7 +1,7 @@
 //! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
 //!
-//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader
-//! makes no plan before that.
+//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
+//! not plan yet.
 
 use super::{Replica, backup::Uploads, old_data::OldData, propose::Refusal, reports::Allowances};
 use crate::{
@@ -52,7 +52,7 @@ pub(super) struct Leading {
 }
 
 impl Leading {
-    /// Whether this leader has made the call with this id in its present term (see `call_id`).
+    /// Whether the call with this id was made in this leader's current term (see `call_id`).
     pub(super) fn has_made(&self, id: u64) -> bool {
         self.term == id >> 32
     }
@@ -61,7 +61,7 @@ impl Leading {
         self.observed.may_call(key, now)
     }
 
-    /// Makes no new plan before this entry is applied.
+    /// Postpones the next plan until this entry is applied.
     pub(super) fn holds_plan_until(&mut self, index: u64) {
         self.proposed_to = self.proposed_to.max(index);
     }
@@ -76,7 +76,7 @@ impl Leading {
         self.observed.reach().obstacle(node).is_some()
     }
 
-    /// Records that the node of this seat has reported that it no longer has the seat.
+    /// Records a node's report that it has given up this seat.
     pub(super) fn has_given_up(&mut self, seat: MemberId) {
         self.observed.member_removed(seat);
         self.plan_soon = true;
@@ -188,8 +188,8 @@ impl Replica {
         proposed
     }
 
-    /// Whether a `ClockSetBack` entry is not applied yet. A command that was proposed now would get a timestamp from before the correction,
-    /// and would move the cluster's time ahead again.
+    /// Whether a `ClockSetBack` entry is not applied yet. Any command proposed now would get a timestamp from before the correction, and
+    /// would move the cluster's time ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied)
     }

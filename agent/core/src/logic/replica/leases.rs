@@ -15,7 +15,7 @@ use crate::model::{
     node::NodeState,
 };
 
-/// An answer that takes longer than this, measured by the wall clock, gives no lease. The machine may have been suspended meanwhile, and
+/// A lease is ignored if the answer took longer than this, measured by the wall clock. The machine may have been suspended meanwhile, and
 /// its monotonic clock does not advance during a suspension.
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
@@ -36,7 +36,7 @@ impl Replica {
         }
     }
 
-    /// Called once a majority has confirmed, after the report arrived, that this node still leads.
+    /// Called once a majority has confirmed that this node still leads. The confirmation was requested after the report arrived.
     pub(super) fn grant_lease(&mut self, ticket: Ticket, node: NodeId, leave_seat: Option<MemberId>, wall_ms: u64) {
         let answer = self.reported(node, leave_seat, self.may_get_lease(node).then_some(wall_ms));
         self.reply(ticket, answer);

@@ -7,12 +7,12 @@
 //! - `propose.rs`: commands become log entries
 //! - `joining.rs`: joins by token
 //! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leading.rs`, `launch.rs`: what only a leader does; its request for a machine
+//! - `leading.rs`, `launch.rs`: the leader's work; its requests to launch machines
 //! - `reports.rs`: reports from other nodes
-//! - `contact.rs`: reports of a node that receives no messages from a leader
+//! - `contact.rs`: reports that this node sends when it does not hear from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
 //! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in use on two machines
-//! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
+//! - `tasks.rs`, `hidden.rs`: this node's own tasks; links for nodes that the leader cannot connect to
 //! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
@@ -95,8 +95,8 @@ use time::OtherClocks;
 const TICKS_FED_MAX: u64 = 100;
 /// Take a snapshot after this many applied entries.
 const ENTRIES_PER_SNAPSHOT: u64 = 4096;
-/// While this node tries a new program, it does not compact its log, because a wrong snapshot would still exist after a return to the
-/// previous program. If the log exceeds this size, the node stops, and the previous program starts again.
+/// While this node runs a new program on trial, it does not compact its log, because a wrong snapshot would still exist after a return to
+/// the previous program. If the log exceeds this size, the node stops, and the previous program starts again.
 const TRIAL_LOG_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX;
 /// After this long without a new entry, also compact a log of more than `IDLE_ENTRIES` entries.
 const IDLE_MS: u64 = 5_000;
@@ -141,7 +141,7 @@ pub struct Replica {
     tasks: Tasks,
     script: Scripting,
     access: Option<Arc<Access>>,
-    /// The list of images that the driver got last.
+    /// The list of images that was last sent to the driver.
     images: Vec<Image>,
     key_distribution: Option<KeyDistribution>,
     /// The state of this node's certificates, as the drivers report it.

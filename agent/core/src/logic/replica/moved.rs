@@ -19,8 +19,8 @@ pub(super) struct Moved(BTreeMap<NodeId, NewAddress>);
 
 #[derive(Debug)]
 struct NewAddress {
-    /// The address that the state had when this node learned the address in the field `now`. If the state's address no longer equals
-    /// `before`, the state's address is the newest.
+    /// The address that was recorded in the state when this node learned the new address. If the recorded address has changed since then,
+    /// it takes precedence over `now`.
     before: String,
     now: String,
     /// True if the node itself reported this address. Such an address is never replaced by second-hand information from another node.
@@ -66,7 +66,7 @@ impl Replica {
         }
     }
 
-    /// Learns addresses only while this member knows no leader, because a leader keeps the addresses in the state up to date.
+    /// Records the address, but only while this member has no leader, because a leader keeps the addresses in the state up to date.
     fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool) {
         let Some(record) = self.state.nodes.get(&node).filter(|record| record.member.is_some() && node != self.config.node) else { return };
         if self.consensus.is_none() || self.leader_address().is_some() || !is_address(address) {

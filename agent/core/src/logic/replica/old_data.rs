@@ -22,7 +22,7 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct OldData {
-    /// The last member that had lost entries which it had acknowledged, the log index that it must reach again, and when the leader found
+    /// The last member that was found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
     /// out.
     forgetful: Option<(MemberId, u64, u64)>,
     /// A node that reported a log index beyond the end of this leader's log, that index, and the time of the report.
@@ -51,8 +51,8 @@ impl Replica {
         if report.applied > consensus.last_index() {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
-        // If the node reports an older seat or none, its disk dates from before it got its seat, so give it the seat again. If the report
-        // is merely outdated, the call changes nothing.
+        // If the node reports an older seat or none, its data predates its current seat, so give it that seat again. If the report is
+        // merely outdated, the call changes nothing.
         let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
         if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
             && is_settled
@@ -62,7 +62,7 @@ impl Replica {
         }
     }
 
-    /// Orders a node to give up a seat that it reports, although the state does not assign this seat to it.
+    /// Orders a node to give up a seat that it claims to hold but that the state does not assign to it.
     pub(super) fn remove_stray_member(&mut self, node: NodeId, member: MemberId) {
         let now = self.now.mono;
         let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));

@@ -17,7 +17,7 @@ pub(super) enum Refusal {
     TooLarge(usize),
     /// The state has this many bytes, which is above the limit, so it must not grow.
     NoRoom(usize),
-    /// The build of the node with this name does not understand the command.
+    /// The named node runs a build that does not understand the command.
     TooOld(String),
     /// An upgrade is not finished: older programs must still be able to read the log.
     NotYet,

@@ -22,8 +22,8 @@ use std::collections::BTreeMap;
 const UPDATE_EVERY_MS: u64 = 10_000;
 /// A difference in memory below this fraction (1/16) is not a change.
 const MEMORY_PART: u64 = 16;
-/// One node's reports may add this many entries at once, and one more after each `ENTRY_EVERY_MS`. An honest node does not need more to
-/// report changes of its tasks.
+/// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. An honest node does not need more
+/// to report changes of its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
@@ -41,7 +41,7 @@ impl Allowances {
         until + ENTRY_EVERY_MS > now + ENTRIES_AT_ONCE * ENTRY_EVERY_MS
     }
 
-    /// Whether this command, which a node's report caused, may become a log entry. If so, counts it.
+    /// Whether a command that results from a node's report may become a log entry. If so, counts it against the node's allowance.
     pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
         let (node, updates) = match command {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
@@ -83,7 +83,7 @@ impl Replica {
         if self.is_doubled(&report) {
             // The node may only have moved, and be waiting for the leader to accept its new address. So it must not be marked as lost.
             self.heard(report.node);
-            return self.refuse(ticket, DOUBLED, format!("another process has the place of node {}", report.node));
+            return self.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
         }
         if report.node == self.config.node {
             return self.refuse(ticket, "invalid", "a node does not report to itself".into());
@@ -245,8 +245,8 @@ mod tests {
             updates += u32::from(allowances.take(&update(now), now));
             seen += u32::from(allowances.take(&news, now));
         }
-        assert_eq!(updates, 6, "one in ten seconds");
-        assert!((600..=610).contains(&(updates + seen)), "ten a second, not {seen}");
-        assert!(allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999), "others have their own");
+        assert_eq!(updates, 6, "expected one update every ten seconds");
+        assert!((600..=610).contains(&(updates + seen)), "expected ten entries per second, got {seen} task reports in a minute");
+        assert!(allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999), "each node has its own allowance");
     }
 }

@@ -106,7 +106,7 @@ impl Replica {
         }
     }
 
-    /// Makes the command for the log from a request that was already permitted.
+    /// Turns an already authorized request into a log command.
     fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>) {
         if self.leading.is_none() {
             let answer = self.redirect();
@@ -119,7 +119,7 @@ impl Replica {
         }
         let mut token = None;
         let command = match op {
-            // Older builds expect changes to the first project as different commands, so convert them.
+            // Older builds use separate commands for changes to the first project, so convert to those commands.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {
@@ -269,7 +269,7 @@ impl Replica {
         self.reply(waiting.ticket, answer);
     }
 
-    /// Handles a write whose log index now has another entry. The write will never be applied at this index.
+    /// Handles a write whose log index was taken by another entry. The write will never be applied at this index.
     pub(super) fn lost_write(&mut self, index: u64) {
         if let Some(waiting) = self.writes.remove(&index) {
             self.reply(waiting.ticket, lost_leadership());
@@ -327,7 +327,7 @@ impl Replica {
         self.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }
 
-    /// The answer while the cluster cannot decide anything, with the reason.
+    /// The answer to send while the cluster cannot make decisions. It includes the reason.
     pub(super) fn unavailable(&self) -> Answer {
         Answer::Unavailable { why: self.why_leaderless() }
     }

@@ -2,9 +2,10 @@
 //! continued without this member.
 //!
 //! So the member first sends a report to the nodes that it knows, and takes no part in elections until they have answered. The answers say
-//! where their logs end. From then on it supports only candidates that have the entries that the answers mention. It waits only for a
-//! limited time, because a majority must be able to start without the others. The member may stop waiting too early and be elected. To
-//! detect this later, a leader keeps sending reports to the nodes that are marked as lost. `docs/decisions/0012` explains the limits.
+//! where their logs end. From then on the member supports only candidates whose logs contain the reported entries. It waits for answers
+//! only for a limited time, because a majority must be able to start without the others. The member may stop waiting too early and be
+//! elected. To detect this later, a leader keeps sending reports to the nodes that are marked as lost. `docs/decisions/0012` explains the
+//! limits.
 
 use super::Replica;
 use crate::{
@@ -20,7 +21,8 @@ use std::collections::BTreeSet;
 
 /// How long a member waits for other members that do not answer.
 const WAITS_MS: u64 = 3_000;
-/// How long the member waits if its report has not tried all addresses yet, or if it cannot reach the leader that the others name.
+/// How long the member waits if it has not tried to send its report to all addresses yet, or if it cannot reach the leader that the others
+/// name.
 const WAITS_MS_MAX: u64 = 10_000;
 /// How long a voter with a longer log is preferred. The preference is temporary, because that voter's last entries may not be committed,
 /// and the voter may fail.
@@ -42,7 +44,7 @@ struct Asking {
     /// The time from which `WAITS_MS` and `WAITS_MS_MAX` are measured. This time may be in the future.
     since: u64,
     answered: BTreeSet<NodeId>,
-    /// When the last report began. Set only if that report tried all addresses and found no leader.
+    /// When the last report began. Set only if all addresses were tried and no leader was found.
     tried_at: Option<u64>,
 }
 
@@ -88,8 +90,9 @@ impl Replica {
                     returning.preferred = (returning.preferred.0.max(log.last), self.now.mono + PREFERRED_MS);
                 }
             }
-            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (a lower epoch), which does not
-            // know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is accepted.
+            // A leader's answer is enough to stop asking. The exception is a leader from before a recovery (with a lower epoch), because it
+            // does not know what this member has acknowledged since. An older build sends neither term nor epoch, so its answer is
+            // accepted.
             if log.leads && (log.epoch >= self.state.epoch || log.term == 0) {
                 returning.asking = None;
             }

@@ -29,7 +29,7 @@ pub(super) struct KeyDistribution {
     request: RequestId,
     ca: Vec<u8>,
     deadline_ms: u64,
-    /// Members that have not confirmed the keys, and whether the leader has sent them the keys.
+    /// Members that have not confirmed receiving the keys, and whether the leader has sent them the keys.
     unconfirmed: BTreeMap<MemberId, bool>,
 }
 
@@ -61,8 +61,8 @@ impl Replica {
         self.continue_key_distribution();
     }
 
-    /// Whether the log contains a new CA that this node has not applied yet. Until then, a second rotation must not overwrite the keys of
-    /// that CA.
+    /// Whether the log contains a new CA that this node has not applied yet. If so, a second rotation must not overwrite the keys of that
+    /// CA.
     fn has_unapplied_ca(&self) -> bool {
         self.unapplied(|command| matches!(command, Command::CaIntroduce(_))).is_some()
     }

@@ -1,4 +1,4 @@
-//! This node's seat, which is its membership in the Raft group: how the node takes and leaves its seat, and handles messages for it.
+//! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles the messages sent to it.
 
 use super::{Level, Replica, Waiting, contact::Contact, reads::Reads, returning::Returning};
 use crate::{
@@ -22,14 +22,14 @@ pub(super) struct SeatChange {
 }
 
 enum Kind {
-    /// Start as this member with the data of the batch, once the batch is durable.
+    /// Once the batch is durable, start from its data as this member.
     Begin(Box<Batch>, MemberId),
     Take(MemberId),
     Leave,
 }
 
 impl SeatChange {
-    /// Starts a group with one member with the data of the batch, once the batch is durable.
+    /// Once the batch is durable, starts a single-member group from its data.
     pub(super) fn begin(number: u64, batch: Batch, member: MemberId, ticket: Option<Ticket>) -> SeatChange {
         SeatChange { number, kind: Kind::Begin(Box::new(batch), member), ticket }
     }

@@ -5,8 +5,8 @@
 //! only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with the supervisor's
 //! data. It keeps reporting any difference until the record is correct.
 //!
-//! The last orders of a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows these
-//! stored orders after a while. Until then running tasks keep running, but tasks that end are not started again.
+//! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
+//! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
 
 use super::Replica;
 use crate::{
@@ -30,7 +30,7 @@ const LEAVE_WITHIN_MS: u64 = 15_000;
 #[derive(Default)]
 pub(super) struct Tasks {
     pub(super) supervisor: TaskSupervisor,
-    /// The newest orders from a leader since this start of the daemon; `None` before the first.
+    /// The newest orders from a leader since the daemon started; `None` until the first ones arrive.
     answered: Option<Orders>,
     orders_are_old: bool,
     /// `assigned` is the digest of the orders on disk, so that they are written only when they change. `remembered` holds the orders that
@@ -40,13 +40,13 @@ pub(super) struct Tasks {
     stored_orders_at: u64,
     /// True while `answered` contains the orders from disk. The first orders from a leader then replace them, even if their index is lower.
     follows_stored: bool,
-    /// The last tables that the drivers got. `None`: none since the start of the daemon.
+    /// The tables that were last sent to the drivers. `None` until the first ones are sent.
     links: Option<LinkTable>,
     ingress: Option<IngressTable>,
     /// The content and time of the last report.
     reported: Vec<TaskSeen>,
     reported_at: u64,
-    /// Set when this node was removed from the cluster: the time at which it stops even if tasks still run.
+    /// The time at which this node stops even if tasks are still running. Set once the node has been removed from the cluster.
     leaving_by: Option<u64>,
     /// The daemon was asked to stop, and must end its tasks first.
     ending: bool,
@@ -213,7 +213,7 @@ impl Replica {
         links
     }
 
-    /// Closes the public ports that a starting task needs.
+    /// Stops forwarding the public ports that a starting task needs, so that the task can use them.
     fn free_ports_for(&mut self, call: &TaskCall) {
         let (TaskCall::Start { order, .. }, Some(links)) = (call, &self.tasks.links) else { return };
         let is_needed = |port: &PublishedPort| order.spec.ports.iter().any(|own| !own.udp && own.public == Some(port.public));
@@ -251,7 +251,7 @@ impl Replica {
         self.tasks.reported.clone()
     }
 
-    /// When to send a report because the state of a task has changed, on a node that does not lead.
+    /// When to send a report because the state of a task has changed. Always `None` on the leader.
     pub(super) fn news_due(&self) -> Option<u64> {
         if !self.tasks.supervisor.has_found_tasks() || self.consensus.as_ref().is_some_and(|c| c.is_leader()) {
             return None;

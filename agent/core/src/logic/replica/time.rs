@@ -1,9 +1,9 @@
 //! Determines the cluster's time from this node's clock, the other nodes' clocks and the log.
 //!
-//! Every node sends the time of its wall clock with its Raft messages or reports. The cluster's time follows the leader's monotonic clock,
-//! so one wrong wall clock has no effect. If most voters' clocks show a later time, for example because all machines were off for a week,
-//! the cluster's time jumps to it at once. If they show an earlier time for a while, a log entry sets the cluster's time back. Setting the
-//! time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
+//! Every node sends its wall-clock time with its Raft messages or reports. The cluster's time follows the leader's monotonic clock, so one
+//! wrong wall clock has no effect. If most voters' clocks show a later time, for example because all machines were off for a week, the
+//! cluster's time jumps to it at once. If they show an earlier time for a while, a log entry sets the cluster's time back. Setting the time
+//! back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
 use super::Replica;
 use crate::{
@@ -19,9 +19,9 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// If a node has not sent the time of its clock for this long, its clock counts as unknown.
+/// If a node has not sent its wall-clock time for this long, its clock counts as unknown.
 const HEARD_WITHIN_MS: u64 = 10_000;
-/// Builds that understand this kind of command also send the time of their clocks.
+/// Builds that understand this kind of command also send their wall-clock time.
 const CLOCKS_SENT_SINCE_KIND: u32 = 6;
 
 #[derive(Debug, Default)]
@@ -40,7 +40,7 @@ impl OtherClocks {
 }
 
 impl Replica {
-    /// The times of this node's clocks, to be sent to other nodes.
+    /// This node's clock readings, to be sent to other nodes.
     pub(super) fn clocks(&self) -> Clocks {
         let leads = self.leading.is_some();
         Clocks {
@@ -51,8 +51,8 @@ impl Replica {
         }
     }
 
-    /// Handles the times of another node's clocks. Only the leader sends the cluster's time, because a node that has just started does not
-    /// know it.
+    /// Handles another node's clock readings. Only the leader sends the cluster's time, because a node that has just started does not know
+    /// it.
     pub(super) fn hear_clocks(&mut self, node: NodeId, shown: Clocks) {
         if shown.wall_ms > 0 && self.state.nodes.contains_key(&node) {
             self.others.heard.retain(|node, _| self.state.nodes.contains_key(node));

@@ -112,7 +112,7 @@ impl Replica {
         problems
     }
 
-    /// The status without `problems`, `notes` and `unplaced`, so it needs no run of the plan.
+    /// The status without `problems`, `notes` and `unplaced`, which can be built without running the plan.
     fn facts(&self) -> StatusView {
         let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
         let events = &self.state.events;

@@ -49,7 +49,8 @@ impl State {
     /// Checks the option `after` of a declaration's services. `services` are all services that the project will have, with full names.
     ///
     /// # Errors
-    /// A service waits for one that does not exist, for the end of one that never ends, or for itself (directly or through other services).
+    /// A service waits for a service that does not exist, waits for a never-ending service to finish, or waits for itself (directly or
+    /// through other services).
     pub fn check_after(&self, project: &Project, services: &BTreeMap<String, ServiceSpec>) -> Result<(), String> {
         let others = self.services.values().filter(|service| !project.owns(&service.name));
         let others = others.map(|service| (service.name.as_str(), service.spec()));

@@ -201,7 +201,7 @@ impl State {
         }
     }
 
-    /// The settings with these changes.
+    /// Returns the settings that result from applying these changes.
     ///
     /// # Errors
     /// A value is outside its allowed range.

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// A certificate of a CA that Disco creates has about 350 bytes.
+/// The CA certificates that Disco creates are about 350 bytes long.
 const CA_BYTES_MAX: usize = 4096;
 
 impl State {

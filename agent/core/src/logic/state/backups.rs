@@ -1,8 +1,8 @@
 //! Determines when volumes are copied, and in which order. This depends on the options in cluster.js, the time zone of a volume's node, and
 //! the links between services.
 //!
-//! The order matters because a database often refers to files that another service stores. If the database is copied first, the copy of the
-//! files contains every file that the database's copy refers to, except for files that were deleted in between.
+//! The order matters because a database often refers to files that another service stores. If the database is copied first, every file that
+//! it refers to is also in the later copy of the files, unless the file was deleted in between.
 
 use super::{State, apply::Outcome};
 use crate::model::{

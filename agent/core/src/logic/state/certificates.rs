@@ -1,6 +1,6 @@
-//! Stores TLS certificates and the orders for them. The state itself refuses a second order for a name, and an order that comes too early.
-//! So neither a faulty plan nor a former leader can exceed the rate limits of a certificate authority. Exceeding them would leave a name
-//! without a certificate for a week.
+//! Stores TLS certificates and the orders for them. The state itself refuses an order if the name already has one, or if the order comes
+//! too early. So neither a faulty plan nor a former leader can exceed the rate limits of a certificate authority. Exceeding them would
+//! leave a name without a certificate for a week.
 
 use super::{SetBack, State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -211,8 +211,8 @@ impl State {
 }
 
 impl CertificateRecord {
-    /// The order, if it is at this authority. An order at a different authority is ignored, because the user has changed the option
-    /// `certificates` since that order began.
+    /// Returns the order if it was placed with this authority. An order with a different authority is ignored, because the user has changed
+    /// the option `certificates` since that order began.
     pub fn order_at(&self, authority: &str) -> Option<&CertificateOrder> {
         self.order.as_ref().filter(|order| order.authority == authority)
     }

@@ -152,7 +152,7 @@ impl State {
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
-        // A request that came during this copy asks for newer data, so another copy stays due.
+        // If a new request arrived while this copy was being made, it needs newer data, so another copy is still due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
@@ -164,7 +164,7 @@ impl State {
         // useful. A restored volume may have such copies.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
         let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
-        // Of two repositories with recent copies, the earlier one stays. Otherwise, changing the place for copies twice in a short time
+        // If two repositories both have recent copies, the older repository is kept. Otherwise, changing the keeper twice in a short time
         // would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
             // Do not use `changed_ms`, because a restore from an old repository also updates that field.
@@ -269,7 +269,7 @@ impl State {
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
     }
 
-    /// The copies of a volume are deleted with its data.
+    /// Marks a volume's repositories for deletion, because its copies are deleted together with its data.
     pub(super) fn end_copies_of(&mut self, volume: u64) {
         let repositories = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
         repositories.filter(|repository| repository.volume == volume).for_each(|repository| repository.is_over = true);

@@ -56,7 +56,7 @@ impl State {
         }
     }
 
-    /// Lets a new node have the name of a lost one, which it probably replaces. The lost node gets another name.
+    /// Renames a lost node so that a new node can take its name. The new node is probably its replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
         if !self.allows(KIND_OF_DESCRIPTIONS) {
             return;
@@ -66,9 +66,9 @@ impl State {
         }
     }
 
-    /// Called when `KIND_OF_DESCRIPTIONS` is allowed. Earlier releases did not record which labels a token allows, so each worker is
-    /// restricted to the labels that it has now. Nodes with a manager's token are not restricted. They can get the cluster's keys, so a
-    /// restriction would not protect anything.
+    /// Called when the command kind `KIND_OF_DESCRIPTIONS` becomes allowed. Earlier releases did not record which labels a token allows, so
+    /// each worker is restricted to the labels that it has now. Nodes with a manager's token are not restricted. They can get the cluster's
+    /// keys, so a restriction would not protect anything.
     pub(super) fn limit_labels(&mut self) {
         for node in self.nodes.values_mut().filter(|node| node.admitted == Role::Worker && node.label_limits.is_none()) {
             node.label_limits = Some(node.labels.iter().map(|(key, value)| (key.clone(), Some(value.clone()))).collect());

@@ -1,7 +1,7 @@
 //! Manages given-up volumes, which are volumes that a user has removed or replaced. Their data stays on its node for a week, so that the
 //! user can restore them.
 //!
-//! An import uses the same records. The new volume gets its name only when all data has arrived. So services never see half of the data. If
+//! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
 use super::{State, apply::Outcome, events::bounded};
@@ -49,7 +49,7 @@ impl State {
         volume.ok_or_else(|| Outcome::refused("not_found", format!("no given-up volume has the number {number}")))
     }
 
-    /// Turns the volume of this name into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
+    /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
     ///
     /// # Errors
     /// There are too many given-up volumes.
@@ -81,7 +81,7 @@ impl State {
         self.update_service_health();
     }
 
-    /// Brings a given-up volume back. `replace`: do this even if another volume has the same name. That other volume is then given up.
+    /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and that other volume is given up.
     pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> Outcome {
         let volume = match self.given_up_volume(number) {
             Ok(volume) => volume.clone(),
@@ -178,7 +178,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Deletes the records of the given-up volumes and the copies on a removed node, because their data is lost with the node.
+    /// Forgets the given-up volumes and the copies that were stored on a removed node, because their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));

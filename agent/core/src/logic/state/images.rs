@@ -1,7 +1,7 @@
 //! Tracks the container images that users have pushed: which image each name refers to, and which nodes have the image's files.
 //!
 //! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. So if a user pushes a newer
-//! image of the same name, the managers keep the older one as long as a service may need it.
+//! image under the same name, the managers keep the older one for as long as a service may need it.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -57,7 +57,7 @@ impl State {
         Outcome::Existed(removed.is_some())
     }
 
-    /// The services whose newest version or whose tasks use the pushed image of this full name.
+    /// The services whose newest version or whose tasks use the pushed image with this full name.
     pub fn users_of_image(&self, name: &str) -> Vec<String> {
         let uses = |spec: &ServiceSpec| uses_image(spec, name);
         let runs = |service: &ServiceRecord| {
@@ -67,14 +67,14 @@ impl State {
         self.services.values().filter(|service| runs(service)).map(|service| service.name.clone()).collect()
     }
 
-    /// The images that the services of a project use now, by their names.
+    /// The name and digest of each image that a project's services currently use.
     pub fn images_of_services(&self, project: &Project) -> impl Iterator<Item = (String, Digest)> {
         let own = self.services.values().filter(|service| project.owns(&service.name));
         let images = own.filter_map(|service| Some(&service.spec().container.as_ref()?.image));
         images.filter_map(|image| Some((image.name.clone(), image.digest?)))
     }
 
-    /// Whether any kept version of a service or of a project's modules names this pushed image.
+    /// Whether this pushed image is referenced by any stored version of a service or of a project's modules.
     pub fn needs_image(&self, name: &str) -> bool {
         let mut specs = self.services.values().flat_map(|service| service.specs.values());
         specs.any(|spec| uses_image(spec, name)) || self.files_of_modules().any(|image| image.name == name)
@@ -95,8 +95,8 @@ impl State {
         all.into_values().filter(|image| image.digest.is_some()).collect()
     }
 
-    /// Returns the images of the files from the folder of cluster.js that any kept version of the modules refers to. A rollback to earlier
-    /// modules needs them.
+    /// Returns the images that hold files uploaded with cluster.js, for every stored version of the modules. A rollback to earlier modules
+    /// needs these images.
     fn files_of_modules(&self) -> impl Iterator<Item = Image> {
         let sets = self.projects().filter_map(|project| Some((project, &self.script_of(project)?.sets)));
         sets.flat_map(|(project, sets)| sets.iter().flat_map(|set| FileList::of(&set.files).images(project)))
@@ -140,8 +140,8 @@ impl State {
     }
 }
 
-/// Whether a service uses the pushed image of this full name, either as its container image or as the image that holds files from the
-/// folder of cluster.js.
+/// Whether a service uses the pushed image with this full name, either as its container image or as the image that holds files uploaded
+/// with cluster.js.
 fn uses_image(spec: &ServiceSpec, name: &str) -> bool {
     let has_name =
         |container: &ContainerSpec| full_name(&container.image.name) == name || container.file_images().any(|files| files.name == name);

@@ -21,7 +21,7 @@ impl State {
         self.nodes.contains_key(&node) && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
     }
 
-    /// What the node needs to know to serve public names; empty if the node serves none. `open`: decrypts a secret.
+    /// What the node needs to know to serve public names; empty if the node serves none. `open` decrypts a secret.
     pub fn ingress_of(&self, node: NodeId, open: impl Fn(&SecretName) -> Option<SecretValue>) -> IngressTable {
         if !self.serves_public_names(node) {
             return IngressTable::default();
@@ -66,7 +66,7 @@ impl State {
         Outcome::Done
     }
 
-    /// For each public service: its full name, its option `public`, and the port that receives the requests.
+    /// For each public service: its full name, its `public` option, and the port that receives the requests.
     pub fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
         self.services.values().filter_map(|service| {
             let spec = service.spec();

@@ -10,7 +10,7 @@ use crate::model::{
 
 use std::collections::BTreeMap;
 
-/// The limit for launches per hour counts the launches within this time.
+/// The time window of the hourly launch limit.
 pub(in crate::logic) const HOUR_MS: u64 = 3_600_000;
 /// The minimum number of launches to remember, even if the hourly limit is lower.
 const LAUNCHES_KEPT: usize = 64;
@@ -27,7 +27,7 @@ impl State {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count(), stamp_ms)
     }
 
-    /// Like `launch_obstacle`, but counts one instance less, so that a full cluster can still replace a lost instance.
+    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still replace a lost instance.
     pub fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1), stamp_ms)
     }
@@ -100,15 +100,15 @@ impl State {
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
-        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Restart the time
-        // for which the node counts as lost. Otherwise the plan might replace the instance instead of starting it.
+        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Reset the time
+        // since which the node has been lost. Otherwise the plan might replace the instance instead of starting it.
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
         Outcome::Done
     }
 
-    /// Ends a machine because the leader's plan proposed it. If the reason is no longer true, the machine stays.
+    /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer applies, the machine is kept.
     pub(super) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> Outcome {
         let (machines, desired) = (self.machines().count(), self.desired_nodes as usize);
         let Some(instance) = self.instances.get(&operation).filter(|i| !i.ended()) else {
@@ -180,8 +180,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Records that the provider refused a launch. Because no machine was created, the launch does not count for the hourly limit. If the
-    /// reason is the same as before, no new event is added.
+    /// Records that the provider refused a launch. Because no machine was created, the launch does not count towards the hourly limit. If
+    /// the reason is the same as before, no new event is added.
     fn launch_refused(&mut self, operation: OperationId, name: &str, problem: &str) {
         if !self.allows(6) {
             return self.event("instance.failed", name, problem);

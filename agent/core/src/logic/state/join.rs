@@ -1,4 +1,4 @@
-//! Admits nodes that show a valid credential, and removes nodes.
+//! Admits nodes that present a valid credential, and removes nodes.
 
 use super::{State, apply::Outcome};
 use crate::{
@@ -69,12 +69,12 @@ impl State {
         record.expires_ms = self.stamp_ms + ttl_ms;
         let id = record.id.clone();
         self.tokens.insert(id.clone(), record);
-        // The command may contain a hash instead of a key, if it was proposed before the newer kind was allowed.
+        // The command may contain a hash instead of a key, if it was proposed before `KIND_OF_KEYS` was allowed.
         self.keep_only_keys_of_tokens();
         Outcome::TokenCreated { id }
     }
 
-    /// Replaces the hash of each token with the public key that is derived from the token, once no earlier build has to read the state.
+    /// Replaces each token's hash with the public key derived from it. Does nothing while older builds may still have to read the state.
     pub(super) fn keep_only_keys_of_tokens(&mut self) {
         if !self.allows(token::KIND_OF_KEYS) {
             return;
@@ -101,7 +101,7 @@ impl State {
             return refused;
         }
         if let Some(known) = self.nodes.get(&joiner.id) {
-            // A node that did not receive the reply may repeat the request with the same key until the node is ready. The state `Lost` is
+            // The reply may get lost, so a node may repeat its request with the same key until it is ready. The state `Lost` is
             // accepted, too, because the node's machine may have stopped since the first request.
             let again = known.public_key == joiner.public_key && matches!(known.state, NodeState::Joining | NodeState::Lost);
             return match again {
@@ -141,7 +141,7 @@ impl State {
             Credential::Launch(operation) => {
                 joiner.instance = self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
             }
-            // Only a launch token proves on which machine a node runs.
+            // Only a launch token proves which machine a node runs on.
             Credential::Token(_) if self.allows(6) => joiner.instance = None,
             Credential::Token(_) => {}
         }

@@ -6,7 +6,7 @@ use crate::model::{
     project::Project,
 };
 
-/// A page of a listing ends when its keys and values have more bytes than this.
+/// A page of a listing ends once its keys and values exceed this many bytes.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 impl State {
@@ -48,8 +48,8 @@ impl State {
         Outcome::Existed(removed.is_some())
     }
 
-    /// Returns up to `limit` entries of a project whose keys start with `prefix` and sort after `after`. The flag says whether there are
-    /// more.
+    /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after `after`. The flag says whether there
+    /// are more.
     pub fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;

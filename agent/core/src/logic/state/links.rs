@@ -40,7 +40,7 @@ impl State {
                 table.ingress.push(service.name.clone());
             }
             if here.contains(service.name.as_str()) {
-                // The other nodes forward connections to the service's public ports, and visitors' requests, to the tasks on this node.
+                // The other nodes forward traffic to the tasks here: visitors' requests, and connections to the service's public ports.
                 if published.count() > 0 || is_public {
                     callers.entry(("", &service.name)).or_default();
                 }
@@ -48,7 +48,7 @@ impl State {
                 table.published.extend(published);
             }
         }
-        // Ports that tasks of this node use are not free. If several services want a port, the first one gets it.
+        // Skip the ports that this node's own tasks occupy. If several services want a port, the first one gets it.
         let of_tasks = wanted().filter(|task| task.node == node).filter_map(|task| self.spec_of(task));
         let mut used: BTreeSet<u16> =
             of_tasks.flat_map(|spec| &spec.ports).filter(|port| !port.udp).filter_map(|port| port.public).collect();
@@ -66,7 +66,7 @@ impl State {
         table
     }
 
-    /// The nodes that may connect to tasks of this node, and their addresses. `table`: the links of this node.
+    /// The nodes that may connect to tasks of this node, and their addresses. `table` is this node's link table.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
         // A caller with an empty service name means visitors, and any node may forward their connections.
         let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
@@ -82,7 +82,7 @@ impl State {
         let visited = spec.filter(|spec| spec.public.is_some()).and_then(|spec| self.first_port(spec));
         let answering = |is_wanted| self.tasks_of(service).filter(move |task| task.wanted == is_wanted);
         let mut endpoints: Vec<Endpoint> = answering(true).filter_map(|task| self.endpoint(task)).collect();
-        // A new task may run already but not listen yet. Until it listens, visitors reach the tasks that it replaces.
+        // A new task may be running but not listening yet. Until it listens, visitors are sent to the tasks that it replaces.
         if visited.is_some_and(|port| !endpoints.iter().any(|endpoint| endpoint.ports.contains_key(&port))) {
             endpoints.extend(answering(false).filter_map(|task| self.endpoint(task)));
         }

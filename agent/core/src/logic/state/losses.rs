@@ -117,7 +117,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Cancels the restores of `on_loss` whose conditions no longer hold, for example because the lost node is back.
+    /// Cancels each automatic restore (`on_loss`) whose conditions no longer hold, for example because the lost node is back.
     pub(super) fn check_losses(&mut self) {
         while let Some((new, why)) = self.arriving_in_vain() {
             self.event("volume.not_restored", &new.name, why);

@@ -82,8 +82,8 @@ pub struct State {
     /// The CA's certificate, DER.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
-    /// The number of recoveries from the loss of most managers. It is part of each operation id, so that operations from before and after a
-    /// recovery never have the same id.
+    /// How many times the cluster has been recovered after losing a majority of its managers. It is part of each operation id, so that
+    /// operations from before and after a recovery never have the same id.
     #[n(3)]
     pub epoch: u32,
     #[n(4)]
@@ -102,7 +102,7 @@ pub struct State {
     pub instances: BTreeMap<OperationId, InstanceRecord>,
     #[n(10)]
     pub next_ordinal: u32,
-    /// Time stamps of recent launches: the limit for launches per hour counts them.
+    /// Time stamps of recent launches, used to enforce the hourly launch limit.
     #[n(11)]
     pub launches: VecDeque<u64>,
     #[n(12)]
@@ -165,7 +165,7 @@ pub struct State {
     /// All projects except the first one (kind 6); `None` if there are no others.
     #[n(46)]
     pub projects: Option<BTreeMap<Project, ProjectRecord>>,
-    /// The users of services; `None` until kind 7 is allowed.
+    /// The Unix users that services run as; `None` until kind 7 is allowed.
     #[n(47)]
     pub users: Option<ServiceUsers>,
     /// `None` until the first volume is created (kind 7).
@@ -283,7 +283,8 @@ impl State {
         self.instances.values().find(|i| i.node == Some(node))
     }
 
-    /// Whether the node was removed, or its machine ends or has ended. Such a node leaves the Raft group first, then the cluster.
+    /// Whether the node is being removed, or its machine is being terminated or has ended. Such a node leaves the Raft group first, then
+    /// the cluster.
     pub fn is_leaving(&self, node: &NodeRecord) -> bool {
         node.leaving || self.instance_of(node.id).is_some_and(|i| i.desired == InstanceDesired::Terminated || i.ended())
     }

@@ -1,6 +1,6 @@
 //! Moves volumes to another node without losing a write.
 //!
-//! The steps are those of [`MoveStep`]. Once the last copy begins, the state places no task that uses the volumes. At the end, one log
+//! The steps are those of [`MoveStep`]. Once the last copy begins, no task that uses the volumes can be placed. At the end, one log
 //! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
 //! rollback.
 
@@ -21,7 +21,7 @@ impl State {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
-    /// Why no task with this spec may start now, if one of its volumes moves.
+    /// If one of the spec's volumes is being moved, returns the reason why its tasks cannot start yet.
     pub fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
         let moving = self.moving().filter(|moving| moving.step != MoveStep::Early)?;
         spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"))
@@ -146,8 +146,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Ends the move after a recovery. Log entries that were lost with the majority may have completed or cancelled the move. So either
-    /// node may have the newest data, and both nodes keep their data.
+    /// Ends the move after a recovery. The move may have been completed or cancelled by log entries that only the lost managers had. Either
+    /// node may therefore have the newest data, so both keep theirs.
     pub(super) fn recover_move(&mut self) {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));

@@ -1,4 +1,4 @@
-//! How the state changes when one manager continues without the others, after most managers were lost (`disco recover`).
+//! How the state changes when one manager continues without the others, after a majority of the managers was lost (`disco recover`).
 
 use super::State;
 use crate::model::ids::{MemberId, NodeId};

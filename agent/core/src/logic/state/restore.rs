@@ -30,7 +30,7 @@ pub(super) const UNKNOWN_DIGEST: u64 = 0;
 /// The content of a backup file, before its encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterBackup {
-    /// The log index of the state. Keys and modules have indexes as their versions, so the new log must begin after this index.
+    /// The log index of the state. Keys and modules use log indexes as their versions, so the new log must begin after this index.
     #[n(0)]
     pub index: u64,
     /// When the backup was made, in milliseconds since 1970.
@@ -51,7 +51,7 @@ pub struct Origin {
     /// See [`ClusterBackup::index`].
     #[n(1)]
     pub index: u64,
-    /// No task is placed before this many nodes are ready. Otherwise all tasks would begin on the first node, and stay there.
+    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the first node and stay there.
     #[n(2)]
     pub awaited_nodes: u32,
 }
@@ -118,7 +118,7 @@ impl State {
         self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
     }
 
-    /// Why a backup cannot be restored into this cluster. `None`: it is new, and has one node.
+    /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only one node.
     pub fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
         if self.origin.is_some() {
@@ -171,7 +171,7 @@ impl State {
         for (number, task) in unfinished {
             self.give_up_run(&task.service, number, task.node);
         }
-        // The terms of the old cluster mean nothing in this one.
+        // The Raft terms of the old cluster mean nothing in this one.
         let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
         others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
     }

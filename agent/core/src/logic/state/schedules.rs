@@ -15,8 +15,8 @@ use crate::model::{
 };
 
 impl State {
-    /// Starts the run that is due at `due_ms` on `node`, or skips it if `node` is `None`. Refuses any time except the stored next time, so
-    /// that no run starts twice.
+    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses any time except the stored
+    /// next time, so that no run starts twice.
     pub(super) fn service_due(&mut self, name: &str, due_ms: Option<u64>, next_ms: u64, node: Option<NodeId>) -> Outcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let known = service.runs.as_ref().and_then(|runs| runs.next_ms);

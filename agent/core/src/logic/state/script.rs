@@ -15,7 +15,7 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// The module where a project's script begins.
+/// The entry module of a project's script.
 pub const ENTRY: &str = "cluster.js";
 const PATH_BYTES_MAX: usize = 256;
 
@@ -31,8 +31,8 @@ impl State {
         }
         let pushed_ms = self.stamp_ms;
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // Identical modules replace the newest version, so that a rollback still returns to different modules. But they are applied again,
-        // which undoes changes that users made by hand.
+        // If the modules equal the newest version, they replace it, so that a rollback still goes back to different modules. They are
+        // applied again all the same, which undoes changes that users made by hand.
         let is_same = script.sets.back().is_some_and(|set| set.files == files && set.version == script.version);
         if is_same {
             script.sets.pop_back();
@@ -50,7 +50,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Makes the script's hook `leader()` run once for the newly activated modules, even if the leader stays the same.
+    /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
         // Earlier releases (before kind 7) call it only after an election.
         let calls_again = self.allows(7);

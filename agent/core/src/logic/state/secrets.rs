@@ -18,7 +18,7 @@ pub struct SecretRecord {
     pub changed_ms: u64,
 }
 
-/// The encryption adds less than this many bytes to a value.
+/// An upper bound on the number of bytes that encryption adds to a value.
 const SEAL_BYTES: usize = 64;
 
 impl State {
@@ -76,8 +76,8 @@ impl State {
         self.secrets.take_if(|secrets| secrets.is_empty());
     }
 
-    /// The services whose newest version or whose tasks name the secret. Returns their short names, as used in the `cluster.js` of the
-    /// secret's project.
+    /// The services that use the secret, either in their newest version or in one of their tasks. Returns their short names, as used in the
+    /// `cluster.js` of the secret's project.
     pub fn users_of_secret(&self, key: &SecretName) -> Vec<String> {
         let runs = |service: &ServiceRecord| {
             let specs = self.tasks_of(&service.name).filter(|task| task.wanted).filter_map(|task| service.specs.get(&task.version));
@@ -93,13 +93,13 @@ impl State {
         self.services.values().filter(|s| runs(s)).map(|s| key.project.short_name(&s.name).into_owned()).chain(backups).collect()
     }
 
-    /// Why tasks with this spec cannot start, if a secret that it names is not set.
+    /// If the spec refers to a secret that is not set, returns the reason why its tasks cannot start.
     pub fn missing_secret(&self, service: &str, spec: &ServiceSpec) -> Option<String> {
         let keys = spec.secrets().map(|name| SecretName::new(Project::of(service), name));
         keys.into_iter().find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key))).map(|key| key.missing())
     }
 
-    /// The secrets that these tasks need, and the logins for the registries of their images and of `images`.
+    /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images and those in `images`.
     pub fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
         let secrets = self.secrets.as_ref();
         let of = move |task: &TaskOrder| {

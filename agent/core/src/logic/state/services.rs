@@ -1,7 +1,7 @@
 //! Services: their declarations by version, and how the roll-out of the newest version ended.
 //!
 //! A new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number of
-//! copies, the restart policy) also creates a version, but the existing tasks get this version without a restart.
+//! copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project};
 use crate::model::{
@@ -74,8 +74,8 @@ impl State {
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
-                // Tasks of a removed service with this name may still run. Start above their version numbers, so that they are not mistaken
-                // for tasks of the new spec.
+                // Tasks of a removed service with this name may still be running. Start above their version numbers, so that they are not
+                // mistaken for tasks of the new spec.
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(7));
                 let version = former.unwrap_or(0) + 1;
                 let record = ServiceRecord {
@@ -98,7 +98,7 @@ impl State {
     }
 
     /// Adds the next version, and returns its number. If the change does not affect a task's process, the task moves to the new version
-    /// without a restart. `carry_over` set to false prevents this, so that all tasks are replaced.
+    /// without a restart. If `carry_over` is false, all tasks are replaced instead.
     fn add_version(&mut self, name: &str, spec: ServiceSpec, carry_over: bool) -> u64 {
         let remembers_restart = self.allows(7);
         let Some(service) = self.services.get_mut(name) else { return 0 };
@@ -234,7 +234,7 @@ impl State {
         self.service_set(project, service, spec)
     }
 
-    /// `disco service update`: the service gets a newer image of the same name.
+    /// `disco service update`: switches the service to a newer image with the same name.
     pub(super) fn service_image(&mut self, name: &str, image: Image) -> Outcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let mut spec = service.spec().clone();
@@ -298,7 +298,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Adds an event when a service starts to have fewer copies than wanted, and when it has all of them again.
+    /// Adds an event when a service drops below its desired number of copies, and another when it reaches that number again.
     pub(super) fn update_service_health(&mut self) {
         let mut changed = Vec::new();
         for service in self.services.values().filter(|s| s.spec().schedule.is_none() && single_of(&s.name).is_none()) {

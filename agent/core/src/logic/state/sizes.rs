@@ -18,15 +18,15 @@ impl State {
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 
-    /// Replaces the tasks whose volumes have changed their size. Finished jobs do not run again. `before` is the result of `volume_sizes`
+    /// Replaces the tasks whose volumes were resized. Finished jobs do not run again. `before` is the result of `volume_sizes`
     /// from before the change.
     pub(super) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {
         let (now, mut services) = (self.volume_sizes(), BTreeSet::new());
         for task in self.tasks.values_mut().filter(|task| task.wanted && task.seen.state != TaskState::Exited) {
             let spec = self.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
             if spec.is_some_and(|spec| spec.data().any(|name| before.get(name) != now.get(name))) {
-                // The size can change only while no task uses the volume. So stop all these tasks at once. Leaving this to the updates of
-                // their services would not work, because these updates may wait for each other.
+                // The size can change only while no task uses the volume. So stop all these tasks at once. Leaving this to each service's
+                // update would not work, because the updates could end up waiting for each other.
                 task.wanted = false;
                 services.insert(task.service.clone());
             }

@@ -25,8 +25,8 @@ impl State {
         self.tasks.values().filter(|t| t.node == node).map(order).collect()
     }
 
-    /// Whether a task that must stop first finishes the requests of its visitors (drains). The task does not drain if no other task of the
-    /// service accepts connections, because its successor may be waiting for its resources.
+    /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. The task does not drain if no other task of
+    /// the service accepts connections, because its successor may be waiting for its resources.
     fn drains(&self, task: &TaskRecord) -> bool {
         let is_public = || self.services.get(&task.service).is_some_and(|service| service.spec().public.is_some());
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
@@ -57,7 +57,7 @@ impl State {
         self.tasks.values().filter(|task| task.node == node).filter_map(|task| self.next_image(task)).collect()
     }
 
-    /// What tasks must do now because too few nodes are alive; `None` if they run.
+    /// Whether tasks must stop or pause because too few nodes are alive; `None` if they may run normally.
     pub fn hold(&self) -> Option<Hold> {
         match self.settings.below_min {
             BelowMin::Stop if self.has_too_few_nodes => Some(Hold::Stop),
@@ -66,13 +66,13 @@ impl State {
         }
     }
 
-    /// Returns those of the node's task reports that differ from what the state has recorded.
+    /// Filters a node's task reports down to those that differ from what the state has recorded.
     pub fn news_of(&self, node: NodeId, seen: &[TaskSeen]) -> Vec<TaskSeen> {
         let is_new = |seen: &TaskSeen| self.tasks.get(&seen.number).is_some_and(|t| t.node == node && t.seen != *seen);
         seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new).collect()
     }
 
-    /// The part of a node's report about a task that the state keeps. It is limited to what the service needs, because a node may send any
+    /// Trims a node's task report to the part that the state stores. Only what the service needs is kept, because a node could send any
     /// amount of data.
     fn as_kept(&self, mut seen: TaskSeen) -> TaskSeen {
         let task = self.tasks.get(&seen.number);

@@ -1,4 +1,4 @@
-//! Sets the cluster's time back, because most voters' clocks agree on an earlier time.
+//! Sets the cluster's time back when most voters' clocks agree on an earlier time.
 
 use super::{State, apply::Outcome};
 use crate::model::{admin::Admins, token::TokenRecord, volume::GivenUpVolume};

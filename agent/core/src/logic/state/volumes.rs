@@ -58,7 +58,7 @@ impl State {
         self.volumes().filter(move |(_, volume)| volume.node == node).map(|(name, _)| name)
     }
 
-    /// The services that use the volume: with their newest version, or with an older one that still has tasks.
+    /// The services that use the volume, either in their newest version or in an older one that still has tasks.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
         let still_uses =
@@ -86,7 +86,7 @@ impl State {
         Some(format!("{name} has {are} {}", bounded(&volumes.join(", "), EVENT_TEXT_BYTES_MAX)))
     }
 
-    /// `keeps_data` of each machine that has volumes.
+    /// The result of `keeps_data` for each machine that has volumes.
     pub fn machines_with_data(&self) -> impl Iterator<Item = String> {
         self.machines().filter_map(|machine| self.keeps_data(machine.node?))
     }
@@ -105,7 +105,7 @@ impl State {
         }
     }
 
-    /// Creates the volumes that a task needs on its node, unless they exist.
+    /// Creates the task's volumes on `node`, unless they already exist.
     ///
     /// # Errors
     /// One of them is on another node, or there are too many.

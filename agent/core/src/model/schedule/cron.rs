@@ -56,7 +56,7 @@ impl Cron {
             && self.is_on(minute.div_euclid(MINUTES_A_DAY))
     }
 
-    /// Whether the expression may match a minute of this day. `day`: days since 1970.
+    /// Whether the expression can match any minute on this day. `day`: days since 1970.
     pub fn is_on(&self, day: i64) -> bool {
         let (_, month, day_of_month) = civil(day);
         // 1970-01-01 was a Thursday.
@@ -69,7 +69,7 @@ fn has(set: u64, number: i64) -> bool {
     set >> number & 1 == 1
 }
 
-/// Reads a field like `1,10-20/5`. `names`: words that may replace the numbers, beginning with the word for `min`.
+/// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the first one stands for `min`.
 fn set(what: &str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, String> {
     let wrong = |part: &str| format!("the {what} `{part}` is not from {min} to {max}, a range, or a list of them");
     let number = |word: &str| {

@@ -35,7 +35,7 @@ pub struct Schedule {
     pub overlap: bool,
 }
 
-/// A time zone by its name, and the zone's rule for UTC offsets at the time when the service was declared. With the rule in the state, each
+/// A time zone's name, and the rule for its UTC offsets as it was when the service was declared. With the rule in the state, each
 /// leader computes the same times, even if its machine has other time zone data or none.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DeclaredZone {
@@ -60,11 +60,11 @@ impl Schedule {
         let times = self.times()?;
         match times.after(0) {
             Some(_) => Ok(()),
-            None => Err(format!("`{}` never comes, because no such day exists", self.cron)),
+            None => Err(format!("`{}` never matches, because no such day exists", self.cron)),
         }
     }
 
-    /// The first time after `after_ms`. `None`: the schedule is invalid, which `check` refuses.
+    /// The first scheduled time after `after_ms`. `None`: the schedule is invalid, which `check` refuses.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         self.times().ok()?.after(after_ms)
     }
@@ -110,10 +110,11 @@ impl Times {
 
 /// How many ended runs of a service are kept, with their tasks and logs.
 pub const RUNS_KEPT: usize = 5;
-/// How many runs of a service may go on at the same time, with `overlap`.
+/// How many runs of a service may be in progress at once if `overlap` is set.
 pub const RUNS_AT_ONCE_MAX: usize = 10;
 
-/// How many past times are remembered, so that no time gets a second run: one hour of a schedule that runs each minute.
+/// How many past scheduled times are remembered, so that none of them runs twice. This covers one hour of a schedule that runs every
+/// minute.
 const PAST_MAX: usize = 60;
 
 /// What the state knows about the runs of a service with a schedule.
@@ -162,7 +163,7 @@ impl Runs {
         self.newest.iter().any(|run| run.task == task)
     }
 
-    /// The first time after `now_ms` that has had no run.
+    /// The first scheduled time after `now_ms` that has not had a run yet.
     pub fn next_after(&self, now_ms: u64, schedule: &Schedule) -> Option<u64> {
         let next = |at: &u64| schedule.next(*at);
         core::iter::successors(next(&now_ms), next).find(|time| !self.past.contains(time))
@@ -260,7 +261,7 @@ mod tests {
             ("*/0 * * * *", "the minute `*/0`"),
             ("* * * foo *", "the month `foo`"),
             ("* * 0 * *", "the day of the month `0` is not from 1 to 31"),
-            ("0 0 31 2 *", "never comes"),
+            ("0 0 31 2 *", "never matches"),
         ];
         for (cron, expected) in table {
             let error = Schedule { cron: cron.into(), zone: None, overlap: false }.check().expect_err(cron);

@@ -1,4 +1,4 @@
-//! How far the clocks of a time zone are ahead of UTC, by the rule that POSIX defines for the variable `TZ`, like
+//! Computes a time zone's offset from UTC, given a rule in the format of the POSIX `TZ` variable, like
 //! `CET-1CEST,M3.5.0,M10.5.0/3`. Each time zone file (RFC 9636) ends with such a rule, which describes the zone's future offsets.
 
 use crate::model::units::{civil, day_of};
@@ -35,7 +35,7 @@ impl Zone {
     /// # Errors
     /// The rule is malformed, or has a form that no time zone uses any more.
     pub fn parse(rule: &str) -> Result<Zone, String> {
-        read(rule).ok_or_else(|| format!("`{rule}` is no rule of a time zone"))
+        read(rule).ok_or_else(|| format!("`{rule}` is not a valid time zone rule"))
     }
 
     /// `minute`: since 1970, in UTC.

@@ -31,8 +31,8 @@ impl Api {
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
         let deploys = asked.deploy.as_deref().map(projects::named).transpose()?;
-        // Just after its start, this node does not know yet whether the cluster keeps a list of administrators. If the node signed now, it
-        // would not add the key to the list, and no node might accept the certificate.
+        // Right after startup, this node does not know yet whether the cluster keeps a list of administrators. If the node signed now, it
+        // would not add the key to the list, so every node might reject the certificate.
         if !self.authorizer.has_learned() {
             return Err(refuse("unavailable", "this node has only just started: it does not know the administrators yet"));
         }

@@ -1,7 +1,7 @@
 //! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because any client can call it, the module
 //! `throttle` limits how much work the callers can cause.
 //!
-//! The joining node proves that it holds a join token by signing, with that token, the TLS session of its connection to this manager.
+//! To prove that it holds a join token, the joining node uses the token to sign its TLS session with this manager.
 //!
 //! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
 //! tokens cannot block a node that has a valid token.
@@ -105,7 +105,7 @@ impl Api {
             ("labels", request.labels.len(), LABELS_MAX),
         ];
         if let Some((field, size, bound)) = bounded.into_iter().find(|(_, size, bound)| size > bound) {
-            return Err(refuse("invalid", format!("`{field}` has {size}, but at most {bound} are allowed")));
+            return Err(refuse("invalid", format!("the length of `{field}` is {size}, but the limit is {bound}")));
         }
         let public_key = pki::check_csr(&request.csr).map_err(signing_error)?;
         let node = Joiner {
@@ -122,15 +122,15 @@ impl Api {
         Ok(Ask::Join { token, node })
     }
 
-    /// Returns the token that signed this request, and the signed request.
+    /// Verifies the signature. Returns the token that made it, and the decoded request.
     fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(ShownToken, v1::JoinRequest), Status> {
         let invalid = |why: &str| refuse("invalid", why);
         let session = session.try_into().map_err(|_| invalid("a signed join request must come over TCP, not over a Unix socket"))?;
         let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
         let proof = TokenProof { shown: ShownToken { key: TokenKey(key), launch, sent: false }, signature };
         let purpose = Purpose::Join { session: &session, request: &signed.request };
-        // A wrong signature may just mean that the client signed the request for an earlier connection, which broke. So answer `stale`,
-        // which lets the client try again.
+        // A wrong signature may just mean that the client signed the request for an earlier connection that has since broken. So answer
+        // `stale`, which lets the client try again.
         let token = proof
             .check(&self.trust.authorities(), purpose)
             .ok_or_else(|| refuse("stale", "the request is not signed for this connection"))?;

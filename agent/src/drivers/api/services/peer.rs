@@ -2,7 +2,7 @@
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft messages, snapshots, membership changes
 //! and forwarded requests. The answer to each report contains the managers and their keys. A node that has no Raft data yet knows the
-//! managers only from these answers, and it accepts manager requests only from managers that it knows. So a new node cannot become a Raft
+//! managers only from these answers, and it accepts manager-only requests from no other nodes. So a new node cannot become a Raft
 //! member until its first report is answered. This takes about a second, because a node reports once a second.
 
 use crate::{
@@ -35,7 +35,7 @@ use std::{
 };
 use tonic::{Request, Response, Status, Streaming};
 
-/// How often to authorize the sender of a stream again while it sends nothing.
+/// How often to recheck the sender's authorization while a stream is idle.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Time limit for the next piece of a snapshot. Only one snapshot is received at a time, so a slow sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(10);

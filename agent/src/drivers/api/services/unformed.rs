@@ -1,5 +1,5 @@
-//! The API of a node that belongs to no cluster yet. It has one method, `join`, which refuses every caller. The refusal contains this
-//! node's id.
+//! The API of a node that does not belong to a cluster yet. It has one method, `join`, which refuses every caller. The refusal contains
+//! this node's id.
 
 use crate::{drivers::wire::refusal::unformed, model::ids::NodeId};
 use proto::{Routes, ServerLimits, v1};

@@ -85,7 +85,7 @@ pub struct Found {
     pub unreachable: Option<String>,
 }
 
-/// Chooses the error to return after a call to the task's node has failed. `unreachable` is the field of [`Found`].
+/// Chooses the error to return after a call to the task's node has failed. `unreachable` is [`Found::unreachable`].
 pub fn explain(unreachable: Option<String>, status: Status) -> Status {
     match unreachable {
         Some(why) if status.code() == Code::Unavailable => refuse("unavailable", why),
@@ -104,7 +104,7 @@ pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result
 
 async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<v1::ExecStart, Status> {
     match input.message().await?.and_then(|first| first.input) {
-        // A task of `disco run` has a command of its own, so the request needs none.
+        // A task started by `disco run` has a command of its own, so the request needs none.
         Some(In::Start(start)) if start.command.is_empty() && single_of(&start.task).is_none() => {
             Err(refuse("invalid", "`command` is empty"))
         }

@@ -72,7 +72,7 @@ pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, St
     Ok(Box::pin(lines))
 }
 
-/// A log reader that works on a helper thread, and the lines it has read ahead.
+/// A log reader that runs on a helper thread, and the lines it has read ahead.
 struct Reading {
     logs: Arc<Logs>,
     /// `None` while the helper thread uses the reader, and after a read failed.
@@ -118,8 +118,8 @@ impl Reading {
     }
 }
 
-/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, merges the visitors' requests instead,
-/// from all nodes that accept visitors.
+/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, instead merges the request logs of all
+/// nodes that accept visitors.
 ///
 /// # Errors
 /// The service does not exist, or the cluster did not say which nodes run its tasks.
@@ -221,7 +221,7 @@ struct Sources(Vec<Source>);
 struct Source {
     lines: Receiver<v1::LogLine>,
     head: Option<v1::LogLine>,
-    /// This node sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
+    /// This source sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
     silent: bool,
     /// The async task that fills `lines`. Dropping the source cancels it.
     _carrier: Option<smol::Task<()>>,
@@ -251,7 +251,7 @@ impl Sources {
     }
 
     /// Waits until one of the sources without a pending line gets one. `others_wait` means that lines of other sources are ready. In that
-    /// case, waits at most `SILENCE`, and after this timeout marks the sources without a line as silent.
+    /// case, waits at most `SILENCE`. On timeout, every source that still has no line is marked as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -304,7 +304,7 @@ async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, 
             match lines.next().await {
                 // An older release does not support `--requests`, and sends the tasks' output instead.
                 Some(Ok(line)) if wants_requests && line.request.is_none() => {
-                    break refuse("unavailable", "the node has an older release, which remembers no requests");
+                    break refuse("unavailable", "the node has an older release, which does not record requests");
                 }
                 Some(Ok(line)) => {
                     if out.send(line).await.is_err() {
@@ -383,10 +383,10 @@ mod tests {
         }
         assert!(before.elapsed() >= SILENCE, "the merge did not wait for the silent node: {:?}", before.elapsed());
         silent.try_send(line(1)).expect("the queue has space");
-        assert_eq!(block_on(sources.next(true)), Some(line(1)), "a node that sends a line again is merged again");
+        assert_eq!(block_on(sources.next(true)), Some(line(1)), "a silent node should rejoin the merge when it sends a line");
         drop((silent, out));
         assert_eq!(block_on(sources.next(true)), Some(line(7)));
-        assert_eq!(block_on(poll_once(sources.next(true))), None, "more nodes may come");
+        assert_eq!(block_on(poll_once(sources.next(true))), None, "the merge should keep waiting, because more nodes may be added");
         assert_eq!(block_on(sources.next(false)), None);
     }
 }

@@ -23,7 +23,7 @@ use tonic::{Status, Streaming};
 
 pub type Pieces = Replies<v1::TunnelPiece>;
 
-/// Bytes in one message.
+/// The maximum number of data bytes in one message.
 const PIECE: usize = 16 * 1024;
 
 /// Serves a user's request. The task may run on any node.
@@ -90,7 +90,7 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
                 break;
             }
         }
-        // This also ends `Reading`. The call fails if the task has closed the connection already.
+        // This also ends `Reading`. Ignore the error: `shutdown` fails if the task has closed the connection already.
         let _ = to.get_ref().shutdown(Shutdown::Both);
     });
     let reading = Reading { task, writing, has_ended: false, _place: place };

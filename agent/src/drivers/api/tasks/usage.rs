@@ -41,7 +41,7 @@ pub async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
 }
 
 /// # Errors
-/// The process that runs tasks does not answer.
+/// The runner does not answer.
 pub async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let usage = api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let links = api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;

@@ -1,4 +1,4 @@
-//! Errors of AWS, classified by whether repeating the call can help. Also creates the client.
+//! AWS errors, classified by whether repeating the call can help. Also creates the client.
 
 use super::{super::ProviderError, AwsConfig};
 use sigv4_ec2::{Client, Error, ErrorCode};
@@ -10,7 +10,7 @@ pub fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
     ProviderError::Cloud { what: what.into(), is_final: false, source: Box::new(source) }
 }
 
-/// Classifies the error of a launch. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
+/// Classifies a launch error. If EC2 refuses the launch's parameters or has no capacity, the error is final, and the leader decides
 /// about a new launch, perhaps with other parameters. If EC2 did not answer, refused the caller, or has a temporary problem, the leader
 /// repeats the same launch.
 pub fn launch_error(source: Error) -> ProviderError {
@@ -38,7 +38,7 @@ pub fn launch_error(source: Error) -> ProviderError {
     ProviderError::Cloud { what: LAUNCH.into(), is_final: is_final && !source.is_ambiguous(), source: Box::new(source) }
 }
 
-/// Whether this is the error of a launch.
+/// Whether the failed operation `what` is a launch.
 pub fn is_launch(what: &str) -> bool {
     what == LAUNCH
 }

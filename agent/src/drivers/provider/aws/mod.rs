@@ -133,7 +133,7 @@ impl AwsProvider {
                 Some(instance) => launched(operation, instance),
                 None => Err(ProviderError::Answer { what: "EC2 launched no instance and gave no reason".into() }),
             },
-            // The token was used with other parameters: the instance exists, but the first search did not show it yet.
+            // The client token was already used with different parameters: the instance exists, but the first search did not show it yet.
             Err(error) if error.code() == Some(&sigv4_ec2::ErrorCode::IdempotentParameterMismatch) => match self.find(operation)? {
                 Some(found) => launched(operation, &found),
                 None => Err(aws_error("launch an instance", error)),

@@ -109,7 +109,7 @@ mod tests {
         assert!(!script.contains("@CA@") && !script.contains("@SETUP@"), "{script}");
         let mut shell = process::Command::new("sh").arg("-n").stdin(process::Stdio::piped()).spawn().expect("sh starts");
         shell.stdin.take().expect("the stream is a pipe").write_all(script.as_bytes()).expect("the process reads its input");
-        assert!(shell.wait().expect("this test made it").success());
+        assert!(shell.wait().expect("the shell exits").success());
         let (from, to) = (
             script.find("data_dir").expect("the script has a config"),
             script.find("END_OF_CONFIG\nsed").or(script.rfind("END_OF_CONFIG")),

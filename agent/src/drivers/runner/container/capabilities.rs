@@ -45,7 +45,8 @@ const NAMES: [&str; 41] = [
     "CHECKPOINT_RESTORE",
 ];
 
-/// What a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which programs hardly need.
+/// The capabilities that a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which
+/// programs hardly need.
 const USUAL: [&str; 13] = [
     "CHOWN",
     "DAC_OVERRIDE",

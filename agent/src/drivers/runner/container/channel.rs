@@ -17,7 +17,7 @@ use std::{
     time::Duration,
 };
 
-/// A longer answer is cut off.
+/// The child's answer is truncated to this length.
 const ANSWER_BYTES_MAX: u64 = 4096;
 /// How long the runner waits for the child's answer.
 const PATIENCE: Duration = Duration::from_secs(3);
@@ -49,7 +49,7 @@ pub enum Errand {
     /// Keep running outside the container and forward its connections.
     #[n(3)]
     Relay(#[n(0)] RelayOrder),
-    /// Find out whether containers can run with their files in this folder.
+    /// Test whether this folder can hold the files of running containers.
     #[n(4)]
     Try(#[n(0)] String),
 }
@@ -99,8 +99,8 @@ pub fn receive(mut from: &UnixStream) -> io::Result<Errand> {
     codec::decode(&bytes).map_err(|error| io::Error::new(ErrorKind::InvalidData, error.to_string()))
 }
 
-/// Waits until the child has become the program. If that takes very long, for example because a large volume is filled, the container
-/// counts as started. The child then writes any later error to the task's log.
+/// Waits until the child has executed the program. If that takes very long, for example because a large volume is being filled, the
+/// container counts as started. The child then writes any later error to the task's log.
 ///
 /// # Errors
 /// The reason why the child has failed.

@@ -27,7 +27,7 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The namespaces of a container that a process can enter itself. The PID namespace is missing, because entering it affects only the
+/// The namespaces of a container that a process can enter itself. The PID namespace is left out, because entering it affects only the
 /// process's children.
 const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::MOUNT)
@@ -35,7 +35,7 @@ const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)
     .union(ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME);
 
-/// `descriptor`: the number of the connection to the runner.
+/// `descriptor`: the file descriptor number of the connection to the runner.
 pub fn main(descriptor: Option<OsString>) -> ExitCode {
     let number = descriptor.and_then(|number| number.to_str()?.parse().ok());
     let Some(control) = number.and_then(syscall::take_descriptor).map(UnixStream::from) else {
@@ -67,7 +67,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
 /// may enter the other namespaces.
 fn enter_as_user(first: u32) -> Result<(), String> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
-    // Inside the container, its first process has the number 1, but this process still uses the numbers of the node.
+    // Inside the container, its first process has pid 1, but this process still sees the node's pids.
     let container = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
     let container = pidfd_open(container, PidfdFlags::empty()).map_err(cannot("find the container"))?;
     if let Fork::Parent { child } = syscall::fork().map_err(cannot("start a process"))? {

@@ -26,10 +26,10 @@ use std::{
     path::Path,
 };
 
-/// A longer /etc/passwd or /etc/group is not read.
+/// The size limit for the image's /etc/passwd and /etc/group.
 const USERS_BYTES_MAX: u64 = 1 << 20;
 
-/// No process has this number (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
+/// No process can have this pid (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
 /// only reaps orphaned processes.
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
@@ -109,7 +109,7 @@ fn drop_capabilities(kept: u64) -> Result<(), Errno> {
     set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..capabilities(None)? })
 }
 
-/// Looks for the program as a shell does, inside the image. Returns only if it cannot run.
+/// Looks up the program inside the image, as a shell would, and executes it. Returns only if that fails.
 fn run(process: &Process, who: &Who) -> String {
     let mut environment = process.environment.clone();
     if !environment.iter().any(|variable| variable.starts_with("HOME=")) {
@@ -131,7 +131,7 @@ fn run(process: &Process, who: &Who) -> String {
         match error.kind() {
             ErrorKind::NotFound if !Path::new(&*shown).exists() => {}
             ErrorKind::NotFound => {
-                return format!("cannot run {shown}: the program that its first line names, or its loader, is not in the image");
+                return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image");
             }
             // Like a shell, try the next folder, which may have a file of that name that can run.
             ErrorKind::PermissionDenied => failed = failed.or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid))),

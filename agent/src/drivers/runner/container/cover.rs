@@ -4,7 +4,7 @@ use super::trouble::cannot;
 use rustix::mount::{MountFlags, mount, mount_bind};
 use std::fs;
 
-/// The options of mounts that need no devices, no programs and no setuid.
+/// The options for mounts that need no device files, executables or setuid bits.
 pub const PLAIN: MountFlags = MountFlags::NOSUID.union(MountFlags::NODEV).union(MountFlags::NOEXEC);
 
 /// Hides a folder or file, if it exists. The container needs CAP_SYS_ADMIN to see it again.

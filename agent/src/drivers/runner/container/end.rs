@@ -1,4 +1,4 @@
-//! Removes what a container leaves behind: its writable files, and its rules for the network. The kernel removes the rest.
+//! Removes what a container leaves behind: its writable files and its network rules. The kernel removes the rest.
 
 use super::{firewall, mounts::COPIES, tables};
 use crate::drivers::runner::{record::TaskFile, user_namespace};

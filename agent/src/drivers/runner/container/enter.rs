@@ -84,7 +84,7 @@ pub fn start_beside(
     let begun = child.release().map_err(|failure| format!("cannot enter the container: {}", failure.source));
     drop(program);
     begun?;
-    // In its own namespace, the first process of a container has the number 1.
+    // In its own namespace, the first process of a container has pid 1.
     let first = if container.host_pids || is_rootless { task.pid } else { 1 };
     let errand = match is_rootless {
         true => Errand::EnterAsUser { first, process },

@@ -1,4 +1,4 @@
-//! Rules of nftables in the form in which the kernel takes them: linux/netfilter/nf_tables.h.
+//! Encodes nftables rules in the kernel's format (linux/netfilter/nf_tables.h).
 //!
 //! A rule is a list of expressions. Most expressions load a value into register 1 or compare it. The first comparison that fails ends the
 //! rule.
@@ -33,7 +33,7 @@ const DELETE_RULE: u16 = 8;
 const NEW_SET: u16 = 9;
 const NEW_ELEMENTS: u16 = 12;
 const DELETE_ELEMENTS: u16 = 14;
-/// The number of nftables among the parts of netfilter.
+/// The id of the nftables subsystem within netfilter.
 const SUBSYSTEM: u16 = 10;
 const BATCH_BEGIN: u16 = 16;
 const BATCH_END: u16 = 17;
@@ -175,7 +175,7 @@ impl Rule {
         self.about_packet(7)
     }
 
-    /// The name of the interface through which the packet has come.
+    /// The name of the interface through which the packet arrived.
     pub fn interface_in(self) -> Rule {
         self.about_packet(6)
     }
@@ -193,12 +193,12 @@ impl Rule {
         if self.is_ipv6 { self.bytes(1, 24, 16) } else { self.bytes(1, 16, 4) }
     }
 
-    /// The port to which the packet goes.
+    /// The packet's destination port.
     pub fn port(self) -> Rule {
         self.bytes(2, 2, 2)
     }
 
-    /// The port from which the packet comes.
+    /// The packet's source port.
     pub fn source_port(self) -> Rule {
         self.bytes(2, 0, 2)
     }
@@ -208,7 +208,7 @@ impl Rule {
         self.bytes(2, 4, 4)
     }
 
-    /// The address and the port to which an IPv4 packet goes.
+    /// The destination address and port of an IPv4 packet.
     pub fn destination_and_port(self) -> Rule {
         let load = |rule: Rule, register, base, offset, length| {
             rule.add("payload", Attributes::default().number(1, register).number(2, base).number(3, offset).number(4, length))
@@ -263,7 +263,7 @@ impl Rule {
         self.about_packet(1).is(&protocol)
     }
 
-    /// The packet goes to an address of this machine.
+    /// Matches if the packet is addressed to this machine.
     pub fn destination_is_local(self) -> Rule {
         const ADDRESS_TYPE: u32 = 3;
         const OF_DESTINATION: u32 = 2;

@@ -20,7 +20,7 @@ struct Chain {
 }
 
 impl Chain {
-    /// Whether a program that we know manages this chain: iptables, which Docker and ufw use, or firewalld.
+    /// Whether this chain is managed by a known program: iptables, which Docker and ufw use, or firewalld.
     fn is_known(&self) -> bool {
         self.name == "FORWARD" && self.table == "filter" || self.table == "firewalld"
     }
@@ -80,7 +80,7 @@ fn read(chain: &[u8]) -> Option<Chain> {
     let hook = attributes(value(4)?).into_iter().find(|(kind, _)| *kind == 1)?.1;
     let drops = value(5).is_some_and(|policy| policy == [0; 4]);
     let forwards = [nft::IPV4, nft::IPV6, INET].contains(&family) && kind == "filter" && hook == nft::FORWARD.to_be_bytes();
-    // firewalld refuses by its last rule, not by the policy of its chain.
+    // firewalld refuses packets with the chain's last rule, not with the chain's policy.
     let refuses = drops || table == "firewalld";
     forwards.then_some(Chain { family, table, name, refuses })
 }

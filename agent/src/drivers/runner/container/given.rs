@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-/// Where the files are until each is attached to its path.
+/// A temporary folder that holds the files until each is attached to its path.
 const FOLDER: &str = "/dev/.disco-files";
 
 /// Attaches the files. Every user in the container can read them, and no user can change them, as with Docker's secrets. Call it after

@@ -12,8 +12,8 @@ const ENTRIES: i32 = 65;
 const INFORMATION_BYTES: usize = 84;
 /// The size of the header that precedes the rules. The header has the table's name, the size of the rules, and four unused bytes.
 const HEADER_BYTES: usize = 40;
-/// The position, in the table's information, of the offset of the last rule of the chain FORWARD. The verdict of that rule is the chain's
-/// policy.
+/// The position of a field in the table's information. The field holds the offset of the FORWARD chain's last rule, whose verdict is the
+/// chain's policy.
 const POLICY_OF_FORWARD: usize = 64;
 const SIZE: usize = 80;
 

@@ -30,10 +30,10 @@ const OPEN: &str = "open";
 /// The socket at which the connections of all links of a container arrive. Its address is not among the addresses of the links, which start
 /// with 127.80.
 const SOCKET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 81, 0, 1), 1);
-/// How many connections may wait until `discod links` accepts them.
+/// How many connections may be queued for `discod links` to accept.
 const WAITING_MAX: i32 = 256;
 
-/// Makes the rules, from inside the network namespace.
+/// Creates the rules. Call this from inside the container's network namespace.
 ///
 /// # Errors
 /// As netlink(7).
@@ -83,8 +83,8 @@ fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send)
     thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|_| Err(io::Error::other("cannot enter the container's network")))
 }
 
-/// The addresses and TCP ports on which programs listen in the network of this process (sock_diag(7)). This is twenty times as fast as
-/// reading /proc/PID/net/tcp.
+/// The addresses and TCP ports on which programs listen in the network namespace of process `pid` (sock_diag(7)). This is twenty times as
+/// fast as reading /proc/PID/net/tcp.
 ///
 /// # Errors
 /// The process has ended, or this process is not root.

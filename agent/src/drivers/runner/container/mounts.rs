@@ -23,7 +23,7 @@ use std::{
 /// A subfolder of the task's folder. It holds private copies of the files that the container may change.
 pub const COPIES: &str = "copies";
 
-/// A mount whose source on the node is open.
+/// A mount whose source on the node has been opened.
 pub struct Open<'a> {
     mount: &'a Attached,
     source: Opened,
@@ -184,13 +184,13 @@ pub fn attach(open: Open<'_>) -> Result<(), String> {
     hidden.iter().try_for_each(|inside| hide(&Path::new(path).join(inside).to_string_lossy()))
 }
 
-/// Makes the folder or file at which something will be attached, if the image has none.
+/// Creates a mount point (a folder or a file), if the image has none at this path.
 pub fn make_place(path: &Path, is_folder: bool) -> Result<(), String> {
     if path.exists() {
         return match path.is_dir() == is_folder {
             true => Ok(()),
-            false if is_folder => Err(format!("{} is a file in the image, and a folder was to be attached there", path.display())),
-            false => Err(format!("{} is a folder in the image, and a file was to be attached there", path.display())),
+            false if is_folder => Err(format!("{} is a file in the image, so a folder cannot be attached there", path.display())),
+            false => Err(format!("{} is a folder in the image, so a file cannot be attached there", path.display())),
         };
     }
     if path.is_symlink() {

@@ -57,7 +57,7 @@ pub struct Message {
 }
 
 impl Message {
-    /// `attributes` begin with the structure that this kind of message has.
+    /// `attributes` must begin with the fixed-size structure for this kind of message.
     pub fn new(kind: u16, flags: u16, attributes: Attributes) -> Message {
         Message { kind, flags, attributes }
     }
@@ -73,10 +73,10 @@ impl Message {
     }
 }
 
-/// Sends messages at once, and waits for the answers. `protocol`: `None` for interfaces, addresses and routes.
+/// Sends all messages in one datagram, and waits for the answers. `protocol`: `None` for interfaces, addresses and routes.
 ///
 /// # Errors
-/// The first error that the kernel answers.
+/// The first error that the kernel returns.
 pub fn ask(protocol: Option<Protocol>, messages: &[Message]) -> io::Result<()> {
     send(protocol, messages, messages.len())
 }

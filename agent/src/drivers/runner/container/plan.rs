@@ -25,12 +25,12 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 const SHM_BYTES: u64 = 64 << 20;
 /// The default limit on open files. A much larger limit would slow down programs that close all descriptors one by one.
 const FILES_MAX: u64 = 1 << 19;
-/// The longest name of a host that the kernel takes.
+/// The longest host name that the kernel accepts.
 const HOST_NAME_BYTES_MAX: usize = 64;
 /// Placeholders for the node's address in the declared `hosts`. `host-gateway` is the name that Docker uses.
 const NODE: [&str; 2] = ["node", "host-gateway"];
 
-/// All that the first process of a container needs to know.
+/// Everything that the first process of a container needs to know.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Plan {
     #[n(0)]
@@ -76,7 +76,7 @@ pub struct Root {
     pub is_rootless: bool,
 }
 
-/// A file with content from the declaration.
+/// A file whose content comes from the declaration.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct GivenFile {
     #[n(0)]
@@ -320,8 +320,8 @@ fn command(image: &ImageConfig, declared: &[String], container: &ContainerSpec) 
     }
 }
 
-/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` are the ports inside the container, which the
-/// declaration names.
+/// The declaration's variables replace those of the image. PORT and `DISCO_PORT_…` hold the declared ports, which are the ports inside the
+/// container.
 fn environment(image: &ImageConfig, order: &TaskOrder, secrets: &TaskSecrets, node: &NodeInfo, host_name: &str) -> Vec<String> {
     let mut variables: BTreeMap<String, String> = BTreeMap::new();
     let mut set = |name: &str, value: &str| variables.insert(name.to_owned(), value.to_owned());
@@ -374,7 +374,7 @@ fn absolute(path: &str) -> String {
     if path.starts_with('/') { path.to_owned() } else { format!("/{path}") }
 }
 
-/// A path at which something can be attached.
+/// Checks that a path can be used as a mount point in the container.
 fn inside(path: &str) -> Result<String, String> {
     let path = path.trim_end_matches('/');
     if !path.starts_with('/') || path.split('/').any(|part| part == "..") {

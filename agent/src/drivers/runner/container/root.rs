@@ -142,8 +142,8 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     })
 }
 
-/// Mounts a file system exactly at this path, never through a link. Kernel file systems contain files that the container must not use.
-/// `protect` hides these files by their paths, which works only if the file system is at its expected path.
+/// Mounts a file system exactly at this path, never through a symbolic link. Kernel file systems contain files that the container must not
+/// use. `protect` hides these files by their paths, which works only if the file system is at its expected path.
 fn of_kernel(path: &str, kind: &str, flags: MountFlags, options: &str) -> Result<(), String> {
     replace_link(path)?;
     new(path, kind, flags, options)

@@ -30,7 +30,7 @@ use std::{
 
 const NAMESPACES: i32 = NEW_USER | libc::CLONE_NEWNS | libc::CLONE_NEWPID | libc::CLONE_NEWNET;
 
-/// Finds out whether this process's user can run containers that have their files in `folder`. Do this before an image is fetched.
+/// Checks whether this process's user can run containers whose files are in `folder`. Call this before an image is fetched.
 ///
 /// # Errors
 /// A message for the user that says why containers cannot run, and how to fix that.
@@ -61,7 +61,7 @@ fn try_in(folder: &Path, ids: &Ids) -> Result<(), String> {
     answer.and_then(|()| sent.map_err(cannot("start a container")))
 }
 
-/// Tests whether the mounts that every container needs are possible. Runs in the namespaces of a new container.
+/// Tries out the mounts that every container needs. Runs in the namespaces of a new container.
 pub fn attempt(folder: &str) -> Result<(), String> {
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
     let place = format!("{folder}/.try");

@@ -64,7 +64,7 @@ const REFUSED: [(c_long, u32, &str); 50] = [
 /// A placeholder for the number of a call that 32-bit programs do not have.
 #[cfg(target_arch = "x86_64")]
 const NONE: u32 = u32::MAX;
-/// Refused calls that other architectures do not have, or for which libc has no constant there.
+/// Refused calls that are specific to x86_64: on other architectures, either the call or its libc constant does not exist.
 #[cfg(target_arch = "x86_64")]
 const REFUSED_HERE: [(c_long, u32, &str); 6] = [
     (SYS_ioperm, 101, "SYS_RAWIO"),
@@ -91,9 +91,9 @@ const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
 const MACHINE_32: u32 = 0;
 const CLONE_32: u32 = 120;
-/// The newest call that was compared with Docker's profile (mseal).
+/// The newest system call (mseal) for which this filter was checked against Docker's profile.
 const NEWEST: u32 = 462;
-/// The flags of clone(2) that create namespaces. The time namespace is missing, because clone(2) cannot create it.
+/// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2) cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;
 
 /// The offsets in `struct seccomp_data`.
@@ -120,7 +120,7 @@ pub fn filter(capabilities: u64) -> Vec<Instruction> {
     program
 }
 
-/// Decides by the number of the call.
+/// Builds the part of the filter that allows or refuses a call based on its number.
 fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
     // This also refuses the calls of the x32 ABI, which have very large numbers.
     let mut program = vec![load(NUMBER), jump(BPF_JGT, NEWEST, 0, 1), refuse(ENOSYS)];

@@ -24,7 +24,8 @@ const NAMES: [(&str, u32); 12] = [
 /// How many threads of a process to look at.
 const THREADS_MAX: usize = 64;
 
-/// The signal that ends this task. If `asked` is the default (SIGTERM) and the image names its own stop signal, the image's signal is used.
+/// Returns the signal with which to stop this task. If `asked` is the default (SIGTERM) and the image names its own stop signal, the
+/// image's signal is used.
 pub fn to_end(task: &TaskFile, asked: i32) -> i32 {
     let image = task.image.as_ref().filter(|_| asked == SIGTERM).and_then(|image| parse(&image.stop_signal));
     image.and_then(|signal| i32::try_from(signal).ok()).unwrap_or(asked)

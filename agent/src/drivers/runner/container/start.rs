@@ -39,7 +39,7 @@ use std::{
 /// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
 const ALWAYS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
 
-/// A child that builds a container. Dropping this ends it.
+/// A child process that builds a container. Dropping this value kills the child.
 struct Builder(Option<u32>);
 
 impl Drop for Builder {
@@ -53,8 +53,8 @@ impl Drop for Builder {
     }
 }
 
-/// A container that the runner's child process is still building. Everything else is done: it has a record and a network. If this value is
-/// dropped, the child ends.
+/// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
+/// this value is dropped, the child ends.
 pub struct Building {
     child: Builder,
     control: UnixStream,
@@ -67,8 +67,8 @@ pub struct Building {
 }
 
 impl Building {
-    /// Waits until the image's program runs. This can take seconds, for example if a large volume is filled. `opened`: gets a message when
-    /// the task's links are open.
+    /// Waits until the image's program runs. This can take seconds, for example if a large volume is being filled. `opened`: gets a message
+    /// when the task's links are open.
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
@@ -95,7 +95,7 @@ impl Building {
         }
     }
 
-    /// Gives the volumes their sizes, and then lets the child begin.
+    /// Applies each volume's `size`, and then tells the child to start building.
     async fn prepare_volumes(&mut self) -> Result<(), String> {
         let Some(errand) = self.errand.take() else { return Ok(()) };
         let folder = self.means.tasks.folder(self.task.number());
@@ -116,7 +116,7 @@ fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
     channel::send(control, errand).map_err(cannot("tell it what to build"))
 }
 
-/// Lets the child become the image's program as soon as the task's links are open.
+/// Lets the child execute the image's program as soon as the task's links are open.
 async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
     let failed = async {
@@ -132,7 +132,7 @@ async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> 
 /// record of the task's last run, which has ended.
 ///
 /// # Errors
-/// A message for the user that says why the container cannot start. Nothing of the container is left then.
+/// A message for the user that says why the container cannot start. In that case, nothing is left of the container.
 pub fn start(
     node: &NodeInfo,
     means: &Means,
@@ -155,7 +155,7 @@ pub fn start(
     let earlier = before.map(|task| task.ports).unwrap_or_default();
     if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
     {
-        return Err(format!("it uses the node's network, so its port {} is open as it is: leave out `public`", port.port));
+        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port));
     }
     let ports = match container.host_network {
         // The program binds the declared port itself, so the node cannot assign a different port.
@@ -167,7 +167,7 @@ pub fn start(
     plan.root.is_rootless = syscall::effective_uid() != 0;
     if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
         return Err(
-            "`pid: \"host\"` needs root on this node: without control groups, it could not end all processes of the container".into()
+            "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
         );
     }
     if plan.root.is_rootless && !container.host_network {
@@ -263,7 +263,7 @@ fn begin(
     Ok((builder, control, link))
 }
 
-/// Makes the node pass on the container's packets.
+/// Makes the node forward the container's packets.
 fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
     let Some(link) = link else { return Ok(()) };
     let name = end::table_of(task);

@@ -4,8 +4,8 @@
 //! removed with its container.
 //!
 //! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The container
-//! sees the caller's real address. The exception is a loopback address, which is replaced because the container could not send answers to
-//! it. Other machines and other containers cannot reach any other port of the container.
+//! sees the caller's real address. The exception is a loopback address, which is replaced because the container would be unable to send
+//! answers to it. Other machines and other containers cannot reach any other port of the container.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -34,7 +34,7 @@ fn mark_of(number: u16) -> u32 {
 /// Makes the tables.
 ///
 /// # Errors
-/// As netlink(7). Then there is no table.
+/// As netlink(7). In that case, no table has been created.
 pub fn make(name: &str, link: Link, doors: &[Door]) -> io::Result<()> {
     let outside = name_of(link.number);
     let mut changes = vec![nft::table(nft::DEVICES, name)];
@@ -89,8 +89,8 @@ fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {
     rule.mark_connection(mark_of(number)).redirect(own, door.inside)
 }
 
-/// Removes the tables, if they exist, and the connections through the container's ports. Otherwise the kernel would send further packets of
-/// these connections to an address that does not exist, or belongs to another container.
+/// Removes the tables, if they exist, and the kernel's tracking entries for connections through the container's ports. Otherwise the kernel
+/// would send further packets of these connections to an address that does not exist, or belongs to another container.
 pub fn remove(name: &str, number: u16) {
     for family in [nft::IPV4, nft::IPV6, nft::DEVICES] {
         // The kernel refuses this if there is no such table.

@@ -86,7 +86,7 @@ fn a_variable_of_the_declaration_replaces_that_of_the_image() {
     }
     let mut names: Vec<&str> = environment.iter().filter_map(|variable| variable.split('=').next()).collect();
     names.dedup();
-    assert_eq!(names.len(), environment.len(), "no variable is there twice");
+    assert_eq!(names.len(), environment.len(), "no variable may appear twice");
 }
 
 #[test]

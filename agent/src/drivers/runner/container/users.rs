@@ -1,6 +1,6 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
-/// Whom a container's program runs as.
+/// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
     pub uid: u32,
@@ -10,7 +10,7 @@ pub struct Who {
     pub home: String,
 }
 
-/// `wanted` is `user`, `user:group` or their numbers; empty means root. A number needs no entry in the files.
+/// `wanted` is `user`, `user:group` or their numbers; empty means root. A numeric id does not need an entry in the files.
 ///
 /// # Errors
 /// The files do not contain that name. The error is a message for the user.

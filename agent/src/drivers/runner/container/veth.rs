@@ -55,7 +55,7 @@ pub fn name_of(number: u16) -> String {
 }
 
 impl Link {
-    /// Connects the network namespace of the process `pid` with this process's own. Takes the number `wanted` if it is free.
+    /// Connects the network namespace of process `pid` to that of this process. Uses the interface number `wanted` if it is free.
     /// `host`: the node's address.
     pub fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
         for number in (0..TRIES).map(|more| wanted.wrapping_add(more)).filter(|number| ![0, u16::MAX].contains(number)) {
@@ -74,7 +74,7 @@ impl Link {
     fn open(self) -> io::Result<()> {
         let name = name_of(self.number);
         let index = index_of(&name)?;
-        // The node's own programs may reach the container from loopback addresses. The rules of `tables` refuse the other direction.
+        // Let the node's own programs reach the container from loopback addresses. The rules in `tables` block the other direction.
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
         ask(None, &[address(index, GATEWAY.into()), route(index, self.address.into(), None)])?;
         turn_on("/proc/sys/net/ipv4/ip_forward")?;
@@ -107,7 +107,7 @@ fn keep_routes() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether containers need IPv6: others reach the node by IPv6, or the node has a default route for IPv6 only.
+/// Whether containers need IPv6: other nodes reach this node over IPv6, or its only default route is an IPv6 route.
 fn needs_ipv6(host: IpAddr) -> bool {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     host.is_ipv6() || !leads_out(&read("/proc/net/route")) && leads_out_6(&read("/proc/net/ipv6_route"))

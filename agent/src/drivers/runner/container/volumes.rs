@@ -31,15 +31,15 @@ use std::{
 pub const FOLDER: &str = "volumes";
 /// The folder with the volumes of the first project, which has no name.
 pub const NO_PROJECT: &str = "_";
-/// The attribute with the capabilities of a program's file. It has at most 24 bytes.
+/// The extended attribute that holds an executable's capabilities. It has at most 24 bytes.
 const CAPABILITIES: &str = "security.capability";
 
 /// Where a new volume is mounted while it is filled.
 const FILLED_AT: &str = "/dev/.disco-volume";
-/// Where the folder with its content is mounted, unless the content comes from the image.
+/// Where the folder with a new volume's content is mounted, unless the content comes from the image.
 const CONTENT_AT: &str = "/dev/.disco-content";
 
-/// A volume that has no content and no name yet.
+/// A volume that has neither content nor its final name yet.
 pub struct Unfilled {
     /// The folder of the project's volumes, or the top of the volume's own file system.
     around: OwnedFd,
@@ -70,7 +70,7 @@ pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Re
 pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
     let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
     if !is_name(project) || !is_name(short) {
-        return Err(format!("`{name}` is not a name of a volume"));
+        return Err(format!("`{name}` is not a valid volume name"));
     }
     let number = number.map(|number| format!(".{number}")).unwrap_or_default();
     Ok((project.to_owned(), format!("{short}{number}")))
@@ -100,7 +100,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        // Another container may have filled the volume meanwhile. Then this folder has another name now.
+        // Another container may have filled the volume meanwhile. In that case, this folder has been renamed.
         let locked = match folder(&new) {
             Err(Errno::NOENT) => continue,
             opened => opened?,
@@ -167,7 +167,7 @@ fn detach(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Gives a folder and everything in it the owner of another folder.
+/// Changes the owner and group of a folder, and of everything in it, to those in `like`.
 fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     lchown(path, Some(like.uid()), Some(like.gid()))?;
@@ -179,7 +179,7 @@ fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the content of a folder, and gives the copy its owner, mode and times. Leaves out folders on other devices, because only the
+/// Copies the content of a folder, preserving owner, mode and times. Leaves out folders on other devices, because only the
 /// image's own files belong in a volume.
 fn copy_folder(from: &Path, to: &Path, device: u64) -> io::Result<()> {
     for entry in fs::read_dir(from)? {

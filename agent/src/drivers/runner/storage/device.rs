@@ -26,7 +26,7 @@ use std::{
 const NOTE: &str = "device";
 /// The label of a file system that is meant for volumes.
 const LABEL: &str = "disco-volumes";
-/// Partition tables, file systems, RAID and LVM have their signatures within this distance from the beginning or the end of a device.
+/// Partition tables, file systems, RAID and LVM keep their signatures within this many bytes of the beginning or the end of a device.
 const EDGE_BYTES: u64 = 8 << 20;
 /// Some formats, such as plain dm-crypt, have no signature, so we must also look for data in the rest of the device. Reading a whole disk
 /// would take hours, so we read only this many samples.
@@ -36,7 +36,7 @@ const PIECE_BYTES: u64 = 64 << 10;
 /// Makes sure that the folder of the volumes is on the right disk. `device` is the node's setting `volumes_device`.
 ///
 /// # Errors
-/// No volume may be used. The message is meant for the user.
+/// The right disk is not available, so no volume may be used. The message is meant for the user.
 pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
     static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
     let note = folder.with_extension(NOTE);
@@ -143,10 +143,10 @@ fn format(device: &Path) -> io::Result<String> {
         return Err(io::Error::other(format!("it is not blank; if you need none of its data, {remedy}")));
     }
     let file = File::open(device)?;
-    // Save time, because other tasks are waiting: do not discard blocks or clear the journal. Neither step is needed on a device that holds
-    // only zeros.
+    // Other tasks are waiting, so save time by not discarding blocks and not clearing the journal. Neither step is needed on a device that
+    // holds only zeros.
     tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
-    uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` has made no file system"))
+    uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` did not create a file system"))
 }
 
 /// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.

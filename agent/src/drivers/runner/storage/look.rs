@@ -15,7 +15,7 @@ const COUNT_FOR: Duration = Duration::from_secs(10);
 /// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
 ///
 /// # Errors
-/// The volume has a `size`, so it is a file system image, and this image cannot be mounted.
+/// The volume is a file system image (because it has a `size`) and cannot be mounted.
 pub fn look(path: &Path) -> io::Result<VolumeData> {
     count(path, Some(Instant::now() + COUNT_FOR))
 }
@@ -54,7 +54,7 @@ mod tests {
     fn files_in_all_folders_count() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("data.3");
-        assert!(!look(&path).expect("it is no file").exists);
+        assert!(!look(&path).expect("there is no image to mount").exists);
         fs::create_dir_all(path.join("inner")).expect("the disk works");
         fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
         let data = look(&path).expect("it is a folder");

@@ -1,4 +1,4 @@
-//! Gives a volume the size that cluster.js declares, before a task starts.
+//! Before a task starts, resizes its volume to the size that cluster.js declares.
 //!
 //! A volume that grows is enlarged in place. For any other change, the files are copied to a new volume next to the old one, and one rename
 //! swaps the two volumes. So an interruption or a failure leaves the volume as it was. If growing is interrupted, the next start repairs
@@ -23,7 +23,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to wait for other users of the volume to end.
+/// How long to wait for other processes to stop using the volume.
 const PATIENCE: Duration = Duration::from_secs(60);
 const LOOK_AGAIN: Duration = Duration::from_millis(100);
 /// The largest factor by which a volume may grow in place in one step. Beyond it, the files are copied to a new volume, because the old
@@ -32,7 +32,7 @@ const GROWTH_MAX: u64 = 16;
 
 enum Attempt {
     Done,
-    /// Another task is starting and is checking or resizing the volume. This may take a long time, but it always finishes.
+    /// The volume is being checked or resized for another task that is starting. This may take a long time, but it always finishes.
     Locked,
     /// The volume is in use. The text says what uses it.
     InUse(String),
@@ -88,8 +88,8 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
         }
         return Ok(Attempt::Done);
     }
-    // Wait for other tasks that use the volume. Ignore tasks that want the same size: they also need this resize, so they have not opened
-    // the volume yet.
+    // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also need this resize, so they have not
+    // opened the volume yet.
     let uses = |task: &record::TaskFile| {
         task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
     };
@@ -136,7 +136,7 @@ fn try_lock(path: &Path) -> io::Result<(File, bool)> {
 
 fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {
     tool::check(file, flags)
-        .map_err(|error| io::Error::other(format!("{error}; `flock {0} e2fsck -f {0}` on its node repairs it", path.display())))
+        .map_err(|error| io::Error::other(format!("{error}; to repair it, run `flock {0} e2fsck -f {0}` on its node", path.display())))
 }
 
 fn grow(file: &File, path: &Path, bytes: u64) -> io::Result<()> {

@@ -2,7 +2,7 @@
 //!
 //! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
 //! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
-//! a restart has nothing to mount again, and it does not matter which mounts a systemd unit sees.
+//! a restart has nothing to mount again, and it does not matter which mounts are visible to a systemd unit.
 //!
 //! Two loop devices on one file would destroy the data. So the file is locked with flock(2) before it is attached to a loop device, and the
 //! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
@@ -131,7 +131,7 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,
-            "its file system is being enlarged: the next start of its service finishes that",
+            "its file system is being enlarged: this will finish when its service next starts",
         ));
     }
     let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;

@@ -6,7 +6,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// The path by which a program opens its standard input again.
+/// The path through which a program can reopen its standard input.
 pub const INPUT: &str = "/proc/self/fd/0";
 const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// How many bytes of a program's stderr are included in an error message.

@@ -85,7 +85,7 @@ impl Bridge {
         }
     }
 
-    /// Whether the script waits for an answer of the host, a fetch or a run.
+    /// Whether the script is waiting for an answer from the host, or for the result of a `fetch` or `run`.
     pub fn waits_for_requests(&self) -> bool {
         !self.requests.borrow().is_empty()
     }
@@ -132,7 +132,7 @@ impl Bridge {
 type Native = fn(&JsValue, &[JsValue], &mut Context) -> JsResult<JsValue>;
 
 fn bridge(context: &Context) -> Rc<Bridge> {
-    context.get_data::<Rc<Bridge>>().expect("engine.rs puts it in before the first script").clone()
+    context.get_data::<Rc<Bridge>>().expect("engine.rs inserts the bridge before any script runs").clone()
 }
 
 /// Creates the object `native` for `prelude.js`.

@@ -111,8 +111,8 @@ impl Engine {
         Ok(promise)
     }
 
-    /// Checks that the `project` that cluster.js exports is the project to which the script was applied. Without this check, a script that
-    /// is applied to the wrong project would replace that project's services.
+    /// Checks that the `project` exported by cluster.js names the project to which the script was applied. Without this check, a script
+    /// that is applied to the wrong project would replace that project's services.
     ///
     /// # Errors
     /// The exported `project` is not a string, or does not name the project to which cluster.js was applied.

@@ -101,7 +101,7 @@ impl Jobs {
 
     // ---- timers
 
-    /// Calls `body` after `delay`. Returns the number that cancels the timer.
+    /// Calls `body` after `delay`. Returns an id with which the timer can be cancelled.
     ///
     /// # Errors
     /// A `RangeError` if too many timers are pending.
@@ -163,7 +163,7 @@ fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
     let future = pin!(job.call(&context));
     match future.poll(&mut TaskContext::from_waker(Waker::noop())) {
         Poll::Ready(result) => result.map(|_| ()),
-        Poll::Pending => Err(JsError::from(JsNativeError::error().with_message("a module load waits for something"))),
+        Poll::Pending => Err(JsError::from(JsNativeError::error().with_message("a module load did not complete immediately"))),
     }
 }
 

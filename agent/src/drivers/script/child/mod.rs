@@ -43,18 +43,18 @@ use crate::drivers::{
 /// When a script has waited this long, the executor releases memory. Such a script may wait much longer, for example for a machine to boot
 /// or for the user to answer a question.
 const REST_AFTER: Duration = Duration::from_millis(300);
-/// A script that is called again and again never waits as long as `REST_AFTER`. So the executor also releases memory after a call, but at
-/// most once in this time.
+/// A script that is called frequently never waits as long as `REST_AFTER`. So the executor also releases memory after a call, but at most
+/// once in this interval.
 const CODE_KEPT: Duration = Duration::from_secs(1);
 /// Scripts have a lower priority than normal processes (nice(2)).
 const NICE: i32 = 10;
 
 /// The main function of `disco` and `discod` when their first argument is `__script`. It never returns. The process exits with 0 when it is
-/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Any other end is caused by a signal,
+/// idle or its host has ended, with 1 if the executor cannot start, and with 2 if no host started it. Otherwise it ends only by a signal,
 /// which the host turns into an error message.
 pub fn child_main() -> ! {
     let Some(descriptor) = syscall::take_descriptor_3() else {
-        eprintln!("error: `__script` is not for people: disco and discod start their script executor with it");
+        eprintln!("error: `__script` is an internal command: disco and discod use it to start their script executor");
         process::exit(2);
     };
     // Use only one malloc arena. A separate arena for the second thread would reserve 64 MiB of the address space that we are about to
@@ -128,7 +128,7 @@ impl Executor {
         syscall::set_soft_limit(Resource::As, Some(address_space()?.saturating_add(memory_bytes)))?;
         // Unmap the code pages, because much of the code that created the engine will not run again.
         let _ = syscall::release_code_pages();
-        // Lower the priority only now: on a busy machine, a start at low priority may take longer than the host waits. Ignore a failure, as
+        // Lower the priority only now: on a busy machine, starting at low priority could exceed the host's timeout. Ignore a failure, as
         // in `harmless`.
         let _ = syscall::lower_priority(NICE);
         bridge.line.send(&ToHost::Ready);
@@ -254,8 +254,8 @@ impl Executor {
             let lines = self.bridge.console.borrow_mut().handle_tick(Instant::now());
             self.bridge.show(lines);
         } else {
-            // An event now means a new load or call. The host has measured the run time since it sent that request, so it needs no `Busy`
-            // frame.
+            // An event now means a new load or call. The host started measuring the run time when it sent that request, so it needs no
+            // `Busy` frame.
             self.bridge.line.note_busy(event.is_ok());
         }
         match event {
@@ -281,7 +281,7 @@ impl Executor {
     }
 }
 
-/// Releases memory that a waiting script does not need: garbage (Boa itself collects only after a megabyte of it), free
+/// Releases memory that a waiting script does not need: garbage (Boa itself collects only once a megabyte has accumulated), free
 /// heap memory, stack pages that only deep calls needed, and pages of the interpreter's code.
 fn rest() {
     boa_gc::force_collect();

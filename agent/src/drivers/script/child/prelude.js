@@ -172,7 +172,7 @@
   function aws_of(given) {
     const o = known("the aws provider", given, awsFields);
     const options = { name: text("the aws provider's `name`", o.name), region: text("the aws provider's `region`", o.region) };
-    if (!/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be one like "eu-central-1", not ${show(o.region)}`);
+    if (!/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be a name like "eu-central-1", not ${show(o.region)}`);
     for (const field of ["profile", "endpoint", "role"]) if (o[field] !== undefined) options[field] = text(`the aws provider's \`${field}\``, o[field]);
     for (const field of ["vpc", "subnet"]) {
       if (o[field] === undefined) continue;
@@ -285,7 +285,7 @@
     const options = { name: text("`name` of the cluster", o.name) };
     if (native.project !== "") {
       const others = Object.keys(o).find((field) => field !== "name");
-      if (others !== undefined) throw new Error(`\`${others}\` is an option of the cluster: its first project sets it, project \`${native.project}\` cannot`);
+      if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);
       return Object.freeze(options);
     }
     if (!(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
@@ -348,7 +348,7 @@
       not_in_client(`cluster.${verb}()`);
       changes(`cluster.${verb}()`);
       if (!Array.isArray(values) || !values.every((value) => typeof value === "string")) throw new TypeError(`cluster.${verb}() needs a list of strings, not ${show(values)}`);
-      if (dnsFunctions[field] === undefined) throw new Error(`the option \`dns\` of the cluster has no function \`${field}\`${field === "text" ? ", which names with `*` need" : ""}`);
+      if (dnsFunctions[field] === undefined) throw new Error(`the option \`dns\` of the cluster has no function \`${field}\`${field === "text" ? ", needed for wildcard names" : ""}`);
       text(`cluster.${verb}()'s name`, name);
       // Limit the time: a `dns` function that never returns would prevent the user from applying a corrected script.
       let timer;
@@ -421,7 +421,7 @@
       const meaning = native.check_service(name, json);
       if (native.mode() === "live") return new Service(this.#options, name, host("service.set", { cluster: this.#options, name, spec: JSON.parse(json) }), inner);
       const before = recorded.services.get(name);
-      if (before !== undefined && before.meaning !== meaning) throw new Error(`service \`${name}\` is declared twice, and not the same way`);
+      if (before !== undefined && before.meaning !== meaning) throw new Error(`service \`${name}\` is declared twice with different specs`);
       recorded.services.set(name, { meaning, spec: JSON.parse(json) });
       return new Service(this.#options, name, undefined, inner);
     }

@@ -1,10 +1,10 @@
-//! Turns an exception of Boa into the message and the stack that the user sees.
+//! Turns a Boa exception into the message and the stack that the user sees.
 
 use boa_engine::{Context, JsError, JsObject, js_string};
 
 use super::{console, loader::Loader};
 
-/// The file name of `prelude.js` in stack traces. By this name we distinguish its lines from the user's lines.
+/// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the user's.
 pub const PRELUDE_NAME: &str = "disco:prelude";
 /// The file name of an expression that `disco eval` runs.
 pub const EXPRESSION_NAME: &str = "disco:eval";

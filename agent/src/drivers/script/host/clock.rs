@@ -54,7 +54,7 @@ impl Watch {
         }
     }
 
-    /// When the watch reaches `limit`, if it keeps running.
+    /// The time at which the watch will reach `limit` if it keeps running.
     fn reaches(&self, limit: Duration) -> Option<Instant> {
         self.since.map(|since| since + limit.saturating_sub(self.spent))
     }
@@ -80,7 +80,7 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Creates a clock for a script that runs now.
+    /// Creates a clock for a script that is currently running.
     pub fn new(bounds: Bounds, look: Look) -> Clock {
         let whole = Watch { spent: Duration::ZERO, since: Some(look.now) };
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
@@ -99,7 +99,7 @@ impl Clock {
         }
     }
 
-    /// `asked`: whether the script waits for an answer of the host.
+    /// `asked`: whether the script is waiting for an answer from the host.
     pub fn handle_asked(&mut self, asked: bool, now: Instant) {
         if asked && !self.bounds.asking_counts { self.whole.stop(now) } else { self.whole.start(now) }
     }
@@ -165,7 +165,7 @@ mod tests {
         let start = Instant::now();
         let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
         let bounds = Bounds { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
-        // The script gets a fifth of a processor, beside other processes.
+        // The script shares a processor with other processes, and gets a fifth of its time.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(100, 27)));
         assert_eq!(clock.poll_deadline(), Some((start + MS(180), Verdict::Hung)));

@@ -94,7 +94,7 @@ impl ScriptHost {
         }
     }
 
-    /// Makes sure that an executor runs and has reached at least the state `needed`.
+    /// Makes sure that an executor is running and has reached at least the state `needed`.
     async fn get_ready(&mut self, needed: State, ops: &dyn HostOps) -> Result<(), Break> {
         let quiet = Quiet(ops);
         if needed == State::Fresh {
@@ -152,7 +152,7 @@ impl ScriptHost {
     }
 }
 
-const OTHER_REGISTRATIONS: &str = "it registers other functions than the last time (every, on): \
+const OTHER_REGISTRATIONS: &str = "it registered different functions than last time (every, on): \
     the script executor has restarted meanwhile, and Disco finds the functions again by their order, so this order must always be the same";
 
 /// Drops the console output while a script is evaluated again to restore its registered functions. The first evaluation has already printed

@@ -1,8 +1,8 @@
 //! The interface through which the rest of the program loads a script and calls its hooks (exported functions). Each call returns a value
 //! or an error message for the user.
 //!
-//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, was killed, or was crashed by
-//! its script. A call uses the running process, or starts a new one and evaluates the module again.
+//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, it was killed, or its script
+//! crashed it. A call uses the running process, or starts a new one and evaluates the module again.
 
 mod clock;
 mod cluster;
@@ -46,7 +46,7 @@ pub struct ScriptHost {
     file: Option<String>,
     /// The declarations of the last configure() of cluster.js.
     declared: Option<Declared>,
-    /// The exports that the last load has found.
+    /// The exports found by the last load.
     exports: Option<Exports>,
 }
 
@@ -137,7 +137,7 @@ impl ScriptHost {
         }
     }
 
-    /// Makes sure that an executor runs and has loaded the module. Also calls init() if `needed` requires it.
+    /// Makes sure that an executor is running and has loaded the module. Also calls init() if `needed` requires it.
     async fn prepare(&mut self, needed: State, mode: Mode, ops: &dyn HostOps) -> Result<(), ScriptError> {
         if self.state() == Some(State::Working) {
             self.stop();
@@ -270,13 +270,13 @@ impl ScriptHost {
 
     fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
         self.stop();
-        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "an answer to another request") }
+        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "it answered a different request") }
     }
 
     fn gone_error(&mut self, hook: Option<String>) -> ScriptError {
         ScriptError::Talk {
             place: self.place(hook),
-            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it ends immediately after its start"),
+            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it exits immediately after starting"),
         }
     }
 }

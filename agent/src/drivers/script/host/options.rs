@@ -56,12 +56,12 @@ pub struct Limits {
     pub busy: Duration,
     /// How much CPU time one hook may use in total.
     pub total: Duration,
-    /// How much wall time loading the module may take. The same limit applies to init(). In client.js, time in which the script waits for
+    /// The wall-time limit for loading the module. The same limit applies to init(). In client.js, time in which the script waits for
     /// the host does not count.
     pub init: Duration,
-    /// How much wall time configure() of cluster.js may take.
+    /// The wall-time limit for configure() in cluster.js.
     pub configure: Duration,
-    /// How much wall time each other hook of cluster.js may take.
+    /// The wall-time limit for each of the other hooks in cluster.js.
     pub hook: Duration,
     /// The executor exits after this long without work.
     pub idle: Duration,

@@ -1,4 +1,4 @@
-//! Reads the field `after` of a service's spec: the other services for which this service waits before it starts.
+//! Reads the field `after` of a service's spec: the services that this service waits for before it starts.
 
 use super::fields::{Fields, cut, one_of, shown};
 use crate::model::{health::Milestone, service::ServiceSpec};

@@ -81,10 +81,7 @@ fn http(at: &str, value: &Value, spec: &ServiceSpec) -> Result<Check, String> {
     };
     // The path becomes a part of the request's first line.
     if path.len() > PATH_BYTES_MAX || path.bytes().any(|byte| !byte.is_ascii_graphic()) {
-        return Err(format!(
-            "`{at}` must have at most {PATH_BYTES_MAX} printable characters of ASCII without spaces, not {}",
-            shown(value)
-        ));
+        return Err(format!("`{at}` must have at most {PATH_BYTES_MAX} printable ASCII characters without spaces, not {}", shown(value)));
     }
     Ok(Check::Http(HttpCheck { port, path: if path.is_empty() { "/".into() } else { path.into() } }))
 }

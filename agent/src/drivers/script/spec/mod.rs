@@ -139,7 +139,7 @@ mod tests {
     fn an_error_names_the_field_and_the_allowed_values() {
         let table = [
             (json!("web"), "service `web`: the spec must be an object with command, cwd, user,"),
-            (json!({}), "service `web`: `command` is missing: a list of the program and its arguments; or name an `image`"),
+            (json!({}), "service `web`: `command` is missing: list the program and its arguments, or name an `image`"),
             (json!({ "command": "web" }), "`command` must be a list of strings, not \"web\""),
             (json!({ "command": [] }), "`command` must have 1 to 128 parts; the first one is the program"),
             (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),

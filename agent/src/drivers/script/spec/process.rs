@@ -31,7 +31,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
             }
         }
         None if has_image => {}
-        None => return Err("`command` is missing: a list of the program and its arguments; or name an `image`".into()),
+        None => return Err("`command` is missing: list the program and its arguments, or name an `image`".into()),
     }
     if (spec.command.first().is_none_or(String::is_empty) && !has_image) || spec.command.len() > COMMAND_ARGUMENTS_MAX {
         return Err(format!("`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));

@@ -1,4 +1,4 @@
-//! Reads the field `public` of a service's spec: the names at which the internet reaches the service.
+//! Reads the field `public` of a service's spec: the names under which the service is reachable from the internet.
 
 use serde_json::Value;
 
@@ -10,11 +10,11 @@ use crate::model::{
     service::ServiceSpec,
 };
 
-/// Call this after the ports were read.
+/// Call this after `ports` has been read.
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     spec.public = fields.read("public", public)?.map(Box::new);
     if spec.public.is_some() && spec.external.is_none() && !spec.ports.iter().any(|port| !port.udp) {
-        return Err("`public` needs `ports`: visitors reach the first one, like in `ports: [8080]`".into());
+        return Err("`public` needs `ports`, like `ports: [8080]`: visitors reach the first port".into());
     }
     if spec.public.is_some() && spec.schedule.is_some() {
         return Err("`public` cannot be used together with `schedule`: nothing answers between two runs".into());

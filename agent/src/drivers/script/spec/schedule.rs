@@ -8,7 +8,7 @@ use crate::model::{
 use serde_json::Value;
 use std::{fs, path::Path};
 
-/// Where Linux systems have the files of the package `tzdata`.
+/// Where Linux systems keep the files of the `tzdata` package.
 const ZONES: &str = "/usr/share/zoneinfo";
 /// The end of the year 2037, in Unix time. If a time zone follows a yearly rule, its file lists no clock changes after this time (zic(8)).
 const LISTED_UNTIL_S: i64 = 2_145_916_800;
@@ -61,7 +61,7 @@ fn zone(name: &str) -> Result<DeclaredZone, String> {
 /// Returns the yearly rule, which is the last line of a time zone file (RFC 9636). Returns `None` if the file has no rule. Also returns
 /// `None` if the file lists clock changes after 2037, because this shows that the rule does not describe all changes.
 fn rule(file: &[u8]) -> Option<String> {
-    // The file has two parts with a header each. The first part is for old programs, with times of 4 bytes.
+    // The file has two parts, each with its own header. The first part is for old programs and uses 4-byte times.
     let count = |header: usize, number: usize| {
         let at = header + 20 + 4 * number;
         Some(u32::from_be_bytes(file.get(at..at + 4)?.try_into().ok()?) as usize)

@@ -8,7 +8,7 @@ use super::fields::{Fields, cut, shown, text};
 use crate::model::{container::Content, secret::is_secret_name};
 
 pub fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
-    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of texts, not {}", shown(value))) };
+    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
     entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 

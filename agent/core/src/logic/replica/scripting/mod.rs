@@ -1,10 +1,10 @@
-//! Decides on the leader when each project's script hooks are called.
+//! Runs on the leader, and decides when each project's script hooks are called.
 //!
-//! Executor processes run the scripts, outside of this module. A hook is a function of a project's `cluster.js`. Hooks run one at a time,
-//! so that usually only one executor exists. If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's hook starts beside
-//! it. So a script that loops or waits for minutes delays the other projects by only one turn. Questions from users (such as `disco plan`)
-//! take turns separately, see `questions.rs`. Each change by a script contains the term in which the script ran, so that the script of a
-//! former leader cannot change anything.
+//! The scripts themselves run in executor processes, outside of this module. A hook is a function of a project's `cluster.js`. Hooks run
+//! one at a time, so that usually only one executor exists. If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's
+//! hook starts in parallel. So a script that loops or waits for minutes delays the other projects by only one turn. Questions from users
+//! (such as `disco plan`) take turns separately, see `questions.rs`. Each change that a script makes carries the term in which the script
+//! ran, so that the script of a former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
 
 mod json;
@@ -149,7 +149,7 @@ impl Replica {
         result
     }
 
-    /// Calls the next hook unless another hook still has its turn.
+    /// Calls the next hook, unless another hook's turn has not ended yet.
     fn call_next_hook(&mut self) {
         if self.hooks_turn_ends().is_some() {
             return;
@@ -184,7 +184,7 @@ impl Replica {
         let mut by_name = script.and_then(|script| script.images.clone()).unwrap_or_default();
         if !stay {
             // For new modules, image names are resolved again at their registries. If a registry does not answer, a service keeps its
-            // present image, which `disco service update` may have chosen.
+            // current image, which `disco service update` may have chosen.
             by_name.extend(self.state.images_of_services(&project));
         }
         let images = KnownImages {

@@ -36,7 +36,7 @@ const REST_MS_MIN: u64 = 200;
 #[derive(Default)]
 pub(super) struct Timetable {
     pub project: Project,
-    /// Set after this node has stopped leading: the term in which it led. Only the queued `follower` hooks remain to be called.
+    /// The term in which this node led. Set only after it has stopped leading. Only the queued `follower` hooks remain to be called.
     pub term_over: Option<u64>,
     pub running: Option<Running<Hook>>,
     pub queue: VecDeque<Hook>,
@@ -268,7 +268,7 @@ impl Replica {
 
     pub(super) fn cannot_declare(&mut self, timetable: &mut Timetable, why: String) {
         self.hook_failed(timetable, Hook::Configure, why);
-        // The same declaration would be refused again, so wait for other modules or a reload.
+        // The same declaration would be refused again, so wait for new modules or a reload.
         timetable.retry_at = u64::MAX;
     }
 
@@ -298,7 +298,7 @@ impl Replica {
         let refused = self.propose(None, Some(term), Command::within(timetable.project.clone(), change)).err();
         let why = match refused {
             Some(Refusal::NoRoom(taken)) => Some(no_room(taken)),
-            Some(Refusal::NotYet) => Some(format!("the script declares what older programs cannot read: {NOT_YET}")),
+            Some(Refusal::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
             _ => None,
         };
         if let Some(why) = why.filter(|_| declares) {
@@ -312,7 +312,7 @@ impl Replica {
     }
 }
 
-/// An event in the form that a project's script gets, with the short names that the script uses. `None` for events of other projects.
+/// Converts an event for a project's script, which uses short names. Returns `None` for events of other projects.
 fn event_for_project(project: &Project, event: &Event) -> Option<Event> {
     let subject = match event.project() {
         None => event.subject.clone(),

@@ -9,7 +9,7 @@ use crate::drivers::provider::{Provider as _, ProviderError};
 use sigv4_ec2::{ErrorCode, Instance, Peer, Rule};
 
 impl AwsProvider {
-    /// Whether AWS shows anything of this cluster: its security group, an address, or a machine, even one that has ended.
+    /// Whether AWS shows any resource of this cluster: its security group, an address, or a machine, even one that has ended.
     /// With another account's credentials, or in another region, it shows nothing.
     pub fn sees_anything(&self) -> Result<bool, ProviderError> {
         if self.group()?.is_some() || !self.addresses()?.is_empty() {

@@ -11,7 +11,7 @@ use crate::{
 use sigv4_ec2::{Peer, Rule};
 use std::collections::BTreeMap;
 
-/// One difference from how a resource was created, and how to repair it.
+/// One way in which a resource has changed since it was created, and how to repair it.
 struct Change {
     drift: Drift,
     repair: Repair,

@@ -12,7 +12,7 @@ impl AwsProvider {
     /// compares the keys.
     ///
     /// # Errors
-    /// The text is not a key, or another key has the name.
+    /// The text is not a key, or a different key already has that name.
     pub fn ensure_key_pair(&self, public: &str) -> Result<String, ProviderError> {
         let key = PublicKey::parse(public).map_err(|error| ProviderError::Answer { what: error.to_string() })?;
         let name = self.name();
@@ -39,9 +39,9 @@ impl AwsProvider {
         Ok(found.into_iter().next())
     }
 
-    /// Creates the instance profile that a node needs when it leads. The profile allows launching machines with these parameters. It also
-    /// allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other permissions
-    /// are read-only.
+    /// Creates the instance profile that a node needs when it is the leader. The profile allows launching machines with these parameters.
+    /// It also allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other
+    /// permissions are read-only.
     pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);

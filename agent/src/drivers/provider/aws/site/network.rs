@@ -9,7 +9,7 @@ use sigv4_ec2::{Address, Peer, Rule, SecurityGroup};
 use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 pub(super) const SSH: u16 = 22;
-/// Amazon's own service that answers with the caller's address.
+/// An Amazon service that returns the caller's IP address.
 const CALLER: &str = "https://checkip.amazonaws.com/";
 const ASK_MAX: Duration = Duration::from_secs(10);
 
@@ -48,12 +48,13 @@ impl AwsProvider {
         Ok(found.into_iter().min_by(|a, b| a.id.cmp(&b.id)))
     }
 
-    /// The cluster's security group; creates it if needed. Lets the nodes reach each other's port. A new group lets in nothing else.
+    /// Returns the cluster's security group, creating it if needed, and opens the nodes' port between the nodes. A new group allows no
+    /// other inbound traffic.
     ///
     /// `vpc`: the network for a new group; `None`: the account's default network.
     ///
     /// # Errors
-    /// A group with that name exists that is not ours, or EC2 fails.
+    /// The name is taken by a group that is not ours, or EC2 fails.
     pub fn ensure_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
         let id = match self.group()? {
             Some(group) => group.id,
@@ -135,7 +136,8 @@ impl AwsProvider {
         self.client.revoke_ingress(group, &open).map_err(|e| aws_error("close port 22", e))
     }
 
-    /// The cluster's public address; allocates one if needed. If there are several, because an answer was lost, releases the unused ones.
+    /// Returns the cluster's public address, allocating one if needed. A lost answer from EC2 can leave several addresses; the extra ones
+    /// are then released unless they are in use.
     pub fn ensure_address(&self) -> Result<PublicAddress, ProviderError> {
         let mut found = self.addresses()?;
         if found.is_empty() {

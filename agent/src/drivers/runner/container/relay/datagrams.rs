@@ -13,7 +13,7 @@ use std::{
     time::Duration,
 };
 
-/// How many senders can wait for answers at once. Datagrams of further senders are dropped, which UDP allows.
+/// How many senders can wait for answers at once. Datagrams from additional senders are dropped, which UDP allows.
 const SENDERS_MAX: usize = 250;
 /// How long to wait for another answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(60);
@@ -58,7 +58,7 @@ async fn answer(way: Rc<Async<UdpSocket>>, back: Rc<Async<UdpSocket>>, sender: S
         Err(ErrorKind::TimedOut.into())
     };
     while way.readable().or(late()).await.is_ok() {
-        // Allocate the buffer only when an answer is there: most of the time, there is none.
+        // Allocate the buffer only when an answer has arrived: most of the time, there is none.
         let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
         match way.get_ref().recv(&mut buffer) {
             Ok(length) => drop(back.get_ref().send_to(&buffer[..length], sender)),

@@ -1,4 +1,4 @@
-//! Sets up the container's side, from inside of its network namespace.
+//! Sets up the container's side, from inside its network namespace.
 //!
 //! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
 //! to the relay.
@@ -36,8 +36,8 @@ pub fn set_up() -> Result<(TcpListener, UdpSocket), String> {
     };
     let (connections, names, ports) = open().map_err(cannot("open a socket in its network"))?;
     if let Err(error) = redirect(ports.0, ports.1) {
-        // Not fatal: the container still answers at its ports.
-        eprintln!("disco: this container reaches no other addresses, because this machine has no nftables: {error}");
+        // Not fatal: the container can still be reached at its ports.
+        eprintln!("disco: this container cannot reach other addresses, because this machine has no nftables: {error}");
     }
     Ok((connections, names))
 }

@@ -61,7 +61,7 @@ pub fn connect(stage: &Stage, first: u32, host: IpAddr, doors: &[Door]) -> Resul
     sent.and_then(|()| block_on(channel::answer(control)))
 }
 
-/// The work of the relay. Ends the process when the container has ended.
+/// Runs the relay. The process exits when the container has ended.
 ///
 /// # Errors
 /// The network cannot be connected. The error is a message for the user.

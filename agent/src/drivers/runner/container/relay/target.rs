@@ -7,7 +7,7 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
 };
 
-/// The name server if /etc/resolv.conf names none (resolv.conf(5)).
+/// The name server to use if /etc/resolv.conf lists none (resolv.conf(5)).
 const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
 /// The port of name servers.
 const NAMES: u16 = 53;
@@ -46,7 +46,7 @@ fn name_server(settings: &str) -> SocketAddr {
     SocketAddr::new(named.unwrap_or(NAME_SERVER), NAMES)
 }
 
-/// Translates an address as the container sees it into the real address.
+/// Translates an address from the container's view to the real address.
 fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
     match wanted.ip() {
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
