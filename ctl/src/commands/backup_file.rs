@@ -59,7 +59,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
 
     let state = &backup.state;
     let nightly = state.script.backups.as_ref().and_then(|backups| backups.bucket.as_ref());
-    let nightly = nightly.map(|bucket| format!("s3://{}/{}/{}", bucket.path, state.cluster, agent::model::backup::FILE));
+    let nightly = nightly.map(|bucket| format!("s3://{}/{}", bucket.folder_of(state.cluster).path, agent::model::backup::FILE));
     warn(session.out, &backup);
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();

@@ -1,6 +1,7 @@
 //! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
+    ids::ClusterId,
     limits::{
         COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
         RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX,
@@ -128,6 +129,11 @@ impl Backups {
 }
 
 impl Bucket {
+    /// The folder of one cluster in this bucket. Several clusters may share a bucket.
+    pub fn folder_of(&self, cluster: ClusterId) -> Bucket {
+        Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
+    }
+
     /// Allows only characters that need no escaping in a URL.
     fn check(&self) -> Result<(), String> {
         let is_plain = |text: &str, signs: &str| {

@@ -132,8 +132,8 @@ impl Repository {
     /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let Keeper::Bucket(bucket) = &self.keeper else { return None };
-        let cluster = self.origin.unwrap_or(cluster);
-        Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
+        let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
+        Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
     }
 
     /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest copy. The id may be shortened.

@@ -70,7 +70,10 @@ impl Front {
         let upgrade = request.headers().get(UPGRADE).cloned().filter(may_change);
         let visitor = upgrade.is_some().then(|| hyper::upgrade::on(&mut request));
         let (mut parts, body) = request.into_parts();
-        if headers::has_two_lengths(&parts) || parts.method == Method::CONNECT {
+        if parts.method == Method::CONNECT {
+            return Err(refuse(StatusCode::BAD_REQUEST, "the method CONNECT is not supported"));
+        }
+        if headers::has_two_lengths(&parts) {
             return Err(refuse(StatusCode::BAD_REQUEST, "the end of this request is ambiguous"));
         }
         let host = Host::of(&parts).ok_or_else(|| refuse(StatusCode::BAD_REQUEST, "the request must name one host"))?;

@@ -77,7 +77,7 @@ pub const SPECS: &[Spec] = &[
         flags: &[STALE],
         summary: "show a service and its tasks",
         about: "SERVICE is the name of a service in this folder's project. For a service of another project, put the project before it:
-`blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands.",
+`blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands for services.",
         parse: |w| Ok(Command::Service(ServiceCommand::Inspect { name: w.required(0), stale: w.switch("stale") })),
     },
     Spec {

@@ -93,7 +93,7 @@ impl Replica {
         // If the bucket's key is missing, the plan reports this.
         let name = SecretName::new(Project::FIRST, &bucket.key);
         let Some(key) = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?)) else { return };
-        let access = BucketAccess { folder: Bucket { path: format!("{}/{}", bucket.path, self.state.cluster), ..bucket.clone() }, key };
+        let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
         let id = self.call_id(0);
         let (Some(backup), Some(leading)) = (self.plain_backup(), &mut self.leading) else { return };
         leading.uploads.under_way = Some((id, mark));
