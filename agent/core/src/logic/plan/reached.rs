@@ -1,7 +1,8 @@
 //! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
 //! An attempt to connect also fails if the node has just stopped. So a failure is ignored unless the node has sent a message shortly
-//! before. The node is considered unreachable only after the second such failure.
+//! before. Usually a node is considered unreachable only after the second such failure. The exception is the leader's very first attempt
+//! at an address: it directly follows a message from the node, so one failure is enough.
 
 use crate::{
     logic::state::State,
@@ -46,8 +47,9 @@ impl Reach {
     pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, heard_at: u64, now: u64) {
         let new =
             || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
+        let is_first = self.known.get(&node).is_none_or(|known| known.address != address);
         let known = self.known.entry(node).or_insert_with(new);
-        if known.address != address {
+        if is_first {
             *known = new();
         }
         (known.tested_at, known.is_doubted) = (now, false);
@@ -56,7 +58,8 @@ impl Reach {
             // The node may have stopped.
             Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
             Some(obstacle) => {
-                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() {
+                let has_failed_before = known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some();
+                if has_failed_before || is_first {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
@@ -131,6 +134,13 @@ mod tests {
         assert!(!reach.is_reached(NODE));
         reach.tested(NODE, "a:1".into(), None, 13_000, 14_000);
         assert!(reach.is_reached(NODE));
+    }
+
+    #[test]
+    fn a_node_that_was_never_reached_counts_as_unreachable_after_one_failure() {
+        let mut reach = Reach::default();
+        failures(&mut reach, &[(10_000, 9_990)]);
+        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
     }
 
     #[test]
