@@ -91,6 +91,9 @@ impl Consensus {
                 let log = LogPosition { term: message.log_term, index: message.index };
                 // A member becomes a voter only after it has received the log. So a voter with an empty log has lost its log.
                 let is_supported = self.last_index() > 0 && log >= self.supported.log && message.term > self.supported.after_term;
+                if !is_supported && message.term == self.term() {
+                    self.tell_term(message);
+                }
                 // raft-rs rejects a candidate with a lower term, and the rejection tells the candidate the current term.
                 is_supported || message.term < self.term()
             }
@@ -105,6 +108,18 @@ impl Consensus {
                 false
             }
             _ => true,
+        }
+    }
+
+    /// Rejects a pre-vote request for this member's current term, so that the candidate learns the term and asks for the next one.
+    ///
+    /// Without an answer, the candidate would ask for the same term for ever. If it has the longest log, the group would then never elect a
+    /// leader.
+    fn tell_term(&mut self, request: &Message) {
+        if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != Supported::NONE {
+            let mut rejection = Message { to: request.from, from: self.member.0, term: self.term(), reject: true, ..Message::default() };
+            rejection.set_msg_type(MessageType::MsgRequestPreVoteResponse);
+            self.node.raft.msgs.push(rejection);
         }
     }
 
@@ -142,5 +157,28 @@ impl Consensus {
         if rejection.context == FORGOTTEN {
             self.forgetful = Some(MemberId(rejection.from));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        logic::raft::{TickTimings, originate},
+        model::io::Restored,
+    };
+
+    #[test]
+    fn a_candidate_for_a_term_in_which_this_member_may_have_voted_learns_that_term() {
+        let batch = originate(MemberId(1), 5, 5, Default::default());
+        let restored = Restored { member: Some(MemberId(1)), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
+        let timings = TickTimings { heartbeat: 1, election_min: 10, election_max: 20 };
+        let mut member = Consensus::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
+        member.supported = Supported { after_term: 5, ..Supported::default() };
+        let mut request = Message { to: 1, from: 2, term: 5, log_term: 5, index: 9, ..Message::default() };
+        request.set_msg_type(MessageType::MsgRequestPreVote);
+        assert!(!member.screen(&mut request));
+        let sent: Vec<_> = member.node.raft.msgs.iter().map(|sent| (sent.get_msg_type(), sent.to, sent.term, sent.reject)).collect();
+        assert_eq!(sent, [(MessageType::MsgRequestPreVoteResponse, 2, 5, true)]);
     }
 }
