@@ -56,6 +56,15 @@ fn a_leader_whose_machine_must_end_lets_another_node_lead() {
 }
 
 #[test]
+fn a_promoted_node_whose_machine_must_end_does_not_get_the_leadership() {
+    let mut play = machines(&[READY; 3], &[1], 1);
+    play.instance(3).desired = InstanceDesired::Terminated;
+    prefer(&mut play, 2, Role::Manager);
+    let decisions = play.decide();
+    assert!(!decisions.iter().any(|decision| matches!(decision, Decision::Transfer(_))), "{decisions:?}");
+}
+
+#[test]
 fn a_cluster_cannot_have_fewer_nodes_than_machines_with_volumes() {
     let mut play = machines(&[READY; 3], &[2, 3], 3);
     let mut scale = |nodes| {

@@ -131,11 +131,12 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
-/// Whether there are too many machines, and the leader's machine is the only one without volumes. Then the leader's machine must end, so
+/// Returns the node whose machine must end because there are too many machines and all others have volumes. If that node is the leader,
 /// another node must become the leader first.
-pub(super) fn leader_is_in_the_way(input: &PlanInput) -> bool {
+pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i));
-    input.has_provider && too_many(input) > 0 && may_end.next().is_some_and(|i| i.node == Some(input.me)) && may_end.next().is_none()
+    let only = may_end.next().filter(|_| may_end.next().is_none())?;
+    only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }
 
 fn has_data(input: &PlanInput, instance: &InstanceRecord) -> bool {

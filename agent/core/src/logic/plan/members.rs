@@ -41,7 +41,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
     let chosen = choose(input, None);
-    let stays = chosen.voters.iter().any(|n| n.id == input.me) && !machines::leader_is_in_the_way(input);
+    let stays = chosen.voters.iter().any(|n| n.id == input.me) && machines::must_end(input) != Some(input.me);
     if !stays && chosen.all().any(|n| can_succeed(input, n)) {
         transfer_leadership(input, &chosen, decisions);
     } else if let Some(change) = next_change(input, &chosen, decisions) {
@@ -104,8 +104,8 @@ pub fn can_change_role(input: &PlanInput, id: NodeId, role: Role) -> Result<(), 
 fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     let mut ranked: Vec<(u8, &NodeRecord)> = Vec::new();
     let mut lost_learners = Vec::new();
-    let must_end = machines::leader_is_in_the_way(input);
-    let leader_goes = input.observed.was_asked_to_step_down(input.now.mono) || must_end;
+    let must_end = machines::must_end(input);
+    let leader_goes = input.observed.was_asked_to_step_down(input.now.mono) || must_end == Some(input.me);
     for node in input.state.nodes.values() {
         let preference = request.filter(|(id, _)| *id == node.id).map(|(_, role)| role).or(node.preference);
         let admitted = node.admitted == Role::Manager || preference == Some(Role::Manager);
@@ -126,8 +126,9 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
             _ => (node.state, input.in_state_ms(node)),
         };
         let rank = match state {
-            // The leader's machine must end, so even a node that an administrator demoted is a better choice than the leader.
-            NodeState::Ready | NodeState::Draining if node.id == input.me && must_end => 9,
+            // This node's machine must end, so even a node that an administrator demoted is a better choice. All leaders must agree on
+            // this rank. Otherwise the next leader would transfer the leadership back to this node.
+            NodeState::Ready | NodeState::Draining if must_end == Some(node.id) => 9,
             NodeState::Ready | NodeState::Draining if wanted && votes => 0,
             NodeState::Ready if wanted => 1,
             _ if node.id == input.me && !unwanted => 2,
