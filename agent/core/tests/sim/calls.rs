@@ -335,7 +335,8 @@ impl World {
         let node = self.machines[reporting.host].identity.node;
         // TLS checks the id of the node that answers. So a different node that now has this address gets no report.
         let to = self.host_at(&way.address).filter(|to| way.node.is_none_or(|expected| self.machines[*to].identity.node == expected));
-        let to = to.filter(|to| !reporting.others.contains(&way) || self.machines[*to].disk.keyring.is_some());
+        let must_be_manager = way.node.is_none() || reporting.others.contains(&way);
+        let to = to.filter(|to| !must_be_manager || self.machines[*to].disk.keyring.is_some());
         let body = Rc::new(Body::Ask(Request::Report(reporting.report.clone())));
         reporting.asked.push(way);
         self.call(Caller::Report(Box::new(reporting)), to, Principal::Node(node), body, 1_500);
@@ -374,7 +375,7 @@ impl World {
                 self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members) });
                 self.report_goes_on(reporting);
             }
-            Some(Answer::Refused { code: "removed", .. }) if is_known => self.report_ends(reporting, Some(Input::Removed)),
+            Some(Answer::Refused { code: "removed", .. }) => self.report_ends(reporting, Some(Input::Removed)),
             Some(Answer::Refused { code: DOUBLED, .. }) => {
                 self.at(self.now, Event::Tell { host, life, input: Input::Doubled(asked) });
                 if !reporting.report.doubled && asked.is_some_and(|node| node != reporting.report.node) {
@@ -429,7 +430,7 @@ impl World {
         *tried += 1;
         let tried = *tried;
         let life = machine.life;
-        let seed = machine.identity.seeds.get(tried % machine.identity.seeds.len().max(1)).cloned();
+        let seed = machine.identity.seeds.get((tried - 1) % machine.identity.seeds.len().max(1)).cloned();
         let joiner = self.joiner(host);
         let token = shown(&self.machines[host].identity.secret);
         let to = seed.and_then(|seed| self.host_at(&seed.address));

@@ -84,7 +84,9 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                 }
                 return answer;
             }
-            Err(status) if code_of(&status) == "removed" && way.node.is_some() => return Input::Removed,
+            // Accept this answer from a seed address too, because the server there has proved that it is a manager. The seeds are the only way
+            // to learn of the removal if all managers that this node knows have moved or are gone.
+            Err(status) if code_of(&status) == "removed" => return Input::Removed,
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::Doubled(way.node));
                 // `DOUBLED` means that another process seems to report with this node's identity. If another node (the leader) says so, the
