@@ -16,7 +16,7 @@ use crate::{
 use disco_core::{
     logic::state::State,
     model::{
-        command::Command,
+        command::{Command, ProjectChange},
         container::Image,
         copies::{Access, CopyOrder, CopyOutcome, CopyRecord, Repository},
         ids::NodeId,
@@ -126,7 +126,7 @@ impl Volumes {
         if let (true, Command::Volume(VolumeChange::FromCopy { name, .. })) = (asked, command) {
             self.replaced_by_copies.extend(after.volume(name).map(|volume| volume.number));
         }
-        if matches!(command, Command::Declare { .. }) {
+        if matches!(command, Command::Declare { .. } | Command::Project { change: ProjectChange::Declare { .. }, .. }) {
             self.declared_ms = after.stamp_ms;
         }
         if let Command::TaskPlace { service, version, .. } = command
@@ -341,7 +341,8 @@ impl World {
         let Access::Node(keeper) = &order.keeper else { unreachable!("no simulated script names a bucket") };
         // Once the faults have ended, the steps of a move no longer fail at random, because services wait until the move is complete.
         let luck = if self.workload.patient && order.step.is_some() { 9 } else { self.rng.below(10) };
-        let is_ending = self.options.on_loss && self.workload.patient;
+        // Each restore leads to a new copy, so users must stop restoring before the cluster can come to rest.
+        let is_ending = self.workload.quiet || (self.options.on_loss && self.workload.patient);
         let outcome = match (luck, &order.fill_from) {
             (0, _) => CopyOutcome::Busy,
             (1 | 2, _) => CopyOutcome::Failed("the disk is full".into()),

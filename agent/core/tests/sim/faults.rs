@@ -55,10 +55,10 @@ impl World {
 
     /// Checks that the leader restarts a hung process. This must happen long before the leader would replace the machine.
     pub fn watch_hanging(&mut self) {
-        if self.leader().is_none() {
-            return;
-        }
-        for host in self.hosts().into_iter().filter(|host| self.hangs(*host)).collect::<Vec<_>>() {
+        let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
+        // A machine that hangs before its node has joined is replaced, not restarted.
+        let has_joined = |host: &usize| state.nodes.contains_key(&self.machines[*host].identity.node);
+        for host in self.hosts().into_iter().filter(|host| self.hangs(*host)).filter(has_joined).collect::<Vec<_>>() {
             let hung_ms = self.machines[host].hung_ms + LOOK_EVERY_MS;
             self.machines[host].hung_ms = hung_ms;
             assert!(hung_ms < STARTED_AGAIN_WITHIN_MS, "violation: the process on n{host} has hung for {hung_ms} ms without a restart");

@@ -21,7 +21,7 @@ use disco_core::{
         io::Input,
         node::NodeState,
         script::Declaration,
-        service::{Replicas, Rollout, ServiceSpec},
+        service::{Replicas, Rollout, ServiceRecord, ServiceSpec},
         task::{TaskEvent, TaskNumber, TaskRecord, TaskState},
     },
 };
@@ -55,7 +55,8 @@ pub struct Truth {
     services: BTreeSet<String>,
     /// For each running task: the time stamp at which the state recorded it as running.
     runs_since: BTreeMap<TaskNumber, u64>,
-    /// For each service: the desired number of copies over time. The key is the time stamp of each change.
+    /// For each service: how many copies an update must keep, over time. The key is the time stamp of each change. The number is 0 if old
+    /// copies may stop first.
     desired: BTreeMap<String, BTreeMap<u64, usize>>,
 }
 
@@ -85,12 +86,18 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
     }
 }
 
+/// Whether an update of the service starts a new copy before it stops an old one, on any node.
+fn starts_first(service: &ServiceRecord) -> bool {
+    service.spec().update.start_first && service.spec().may_overlap() && service.spec().replicas != Replicas::EveryNode
+}
+
 impl Truth {
     /// Checks a command against the state before the command. `asked` is true if a user or a script requested the command, and false if the
     /// leader's plan proposed it.
     pub fn check(&mut self, state: &State, command: &Command, asked: bool) {
         for service in state.services.values() {
-            let (numbers, desired) = (self.desired.entry(service.name.clone()).or_default(), state.desired(service) as usize);
+            let desired = if starts_first(service) { state.desired(service) as usize } else { 0 };
+            let numbers = self.desired.entry(service.name.clone()).or_default();
             if numbers.last_key_value().is_none_or(|(_, last)| *last != desired) {
                 numbers.insert(state.stamp_ms, desired);
             }
@@ -125,7 +132,6 @@ impl Truth {
         let Some(task) = state.tasks.get(&number).filter(|task| task.wanted && task.seen.state == TaskState::Running) else { return };
         let Some(service) = state.services.get(&task.service) else { return };
         let is_update = service.roll == Rollout::InProgress && task.version != service.version;
-        let start_first = service.spec().update.start_first && service.spec().may_overlap();
         // The leader may have had another reason to stop the task: the task was not running a moment ago, its node was lost a moment ago,
         // or its node is leaving. Skip the check in these cases.
         let is_old = |since_ms: u64| since_ms + PLAN_IS_LATE_MS < state.stamp_ms;
@@ -135,7 +141,7 @@ impl Truth {
         // Without room for old and new copies side by side, an old one stops first.
         let has_room =
             state.nodes.values().any(|node| is_old(node.since_ms) && !state.is_leaving(node) && suits(state, service, node, None));
-        if !is_update || !start_first || !is_steady || !has_room || service.spec().replicas == Replicas::EveryNode {
+        if !is_update || !is_steady || !has_room {
             return;
         }
         // Count a new copy if it has ever worked. If it has failed since, the update is not to blame.

@@ -20,6 +20,8 @@ use disco_core::{
 
 /// How long the cluster may take to come to rest after all faults have ended.
 const SETTLE_MAX_MS: u64 = 90_000;
+/// The extra time if the cluster has to abandon a launch. The leader waits this long for such a machine before it launches another one.
+const ABANDONED_LAUNCH_MS: u64 = 60_000;
 /// If no node leads for this long, a user starts all stopped machines.
 const LEADERLESS_MS: u64 = 8_000;
 pub const LOOK_EVERY_MS: u64 = 250;
@@ -126,8 +128,9 @@ pub fn settle(world: &mut World) {
         if calm == 2 {
             return;
         }
-        if let Some(missing) = missing.filter(|_| world.now > healed + SETTLE_MAX_MS) {
-            panic!("violation: not at rest {} s after the last fault: {missing}", SETTLE_MAX_MS / 1000);
+        let extra_ms = if world.times.launch_abandoned_at > healed { ABANDONED_LAUNCH_MS } else { 0 };
+        if let Some(missing) = missing.filter(|_| world.now > healed + SETTLE_MAX_MS + extra_ms) {
+            panic!("violation: not at rest {} s after the last fault: {missing}", (SETTLE_MAX_MS + extra_ms) / 1000);
         }
     }
 }

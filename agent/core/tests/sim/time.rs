@@ -48,6 +48,8 @@ pub struct Times {
     away: BTreeMap<NodeId, u64>,
     /// The time of each launch, by its log index.
     launched: BTreeMap<u64, u64>,
+    /// When the cluster last ended a machine whose node never joined.
+    pub launch_abandoned_at: u64,
     /// The total time during which there was a leader.
     led_ms: u64,
     /// The secrets of short-lived tokens, and the value of `led_ms` when each was made.
@@ -87,7 +89,10 @@ impl World {
                 Command::Join { node, .. } => {
                     self.times.away.entry(node.id).or_insert(self.now);
                 }
-                Command::InstanceEnd { operation, why: EndReason::Lost | EndReason::NeverJoined } => {
+                Command::InstanceEnd { operation, why: why @ (EndReason::Lost | EndReason::NeverJoined) } => {
+                    if *why == EndReason::NeverJoined {
+                        self.times.launch_abandoned_at = self.now;
+                    }
                     self.check_replacement(host, *operation)
                 }
                 _ => {}
