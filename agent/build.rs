@@ -1,8 +1,8 @@
 //! Adds the git commit and the target platform to the program's version string.
 //!
-//! The version string does not depend on the time or the folder of the build, so a commit always builds to the same bytes. The commit comes
-//! from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A test build does
-//! not include the commit, because Cargo would otherwise rebuild the program after every commit.
+//! The version string does not depend on when or in which folder the program is built, so a commit always builds to the same bytes. The
+//! commit comes from `DISCO_COMMIT` (the scripts set it), otherwise from git, otherwise from commit.txt, which `git archive` writes. A test
+//! build does not include the commit, because Cargo would otherwise rebuild the program after every commit.
 
 use std::{
     env, fs,
@@ -33,8 +33,8 @@ fn from_git() -> Option<String> {
     if Path::new(&git(&["rev-parse", "--show-toplevel"])?) != top {
         return None;
     }
-    // Watch `logs/HEAD`, because git adds a line to it for each commit. A commit does not change the file `HEAD`, which contains only the
-    // name of the branch.
+    // Watch `logs/HEAD`, because git adds a line to it for each commit. Watching `HEAD` is not enough: a commit does not change that file,
+    // which contains only the name of the branch.
     if let Some(log) = git(&["rev-parse", "--git-path", "logs/HEAD"]) {
         let log = PathBuf::from(log);
         println!("cargo::rerun-if-changed={}", log.display());

@@ -1,4 +1,4 @@
-//! Generates Rust code from the files in `proto/`. This needs no `protoc`: protox parses them, and tonic-prost-build writes the code.
+//! Generates Rust code from the files in `proto/`. This needs no `protoc`: protox parses the files, and tonic-prost-build writes the code.
 //!
 //! Also writes a list of the streaming methods. A call that does not stream needs a deadline, and a stream must not have one. Client and
 //! server need the list because both kinds of call look the same in HTTP.

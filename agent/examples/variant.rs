@@ -1,7 +1,7 @@
-//! Variants of `discod` for tests of upgrades, for example one that crashes.
+//! Variants of `discod` for upgrade tests, such as a variant that crashes.
 //!
-//! A test copies this executable and appends [`MARK`] and the name of a variant to the file. So each copy has its own digest, and a node
-//! treats each copy as a different program.
+//! A test copies this executable and appends [`MARK`] and the name of a variant to the file. This gives each copy its own digest, so a node
+//! treats it as a different program.
 
 use agent::{
     logic::{

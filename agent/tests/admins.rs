@@ -9,7 +9,7 @@ use proto::{Channel, Spawner, v1};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// Within this time, every node that can reach a majority refuses a revoked administrator.
+/// Time limit after a revocation: by then, every node that can reach a majority must refuse the revoked administrator.
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 
 fn code(status: &Status) -> &str {
@@ -125,7 +125,7 @@ fn a_renewal_over_the_port_keeps_the_entry_and_the_last_administrator_stays() {
             let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, deploy: None };
             let mut disco = node.channel(spawner, Some(shown)).admin_client();
             let first = disco.issue_admin(request.clone()).await?.into_inner();
-            // A client repeats a request whose answer got lost. It must get the same certificate again.
+            // Repeat the request, as a client would if the answer got lost. The client must get the same certificate again.
             let again = disco.issue_admin(request).await?.into_inner();
             assert_eq!((&first.name, &first.certificate), (&again.name, &again.certificate));
             Ok::<_, Status>(first)

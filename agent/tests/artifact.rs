@@ -140,7 +140,7 @@ fn many_parallel_downloads_use_little_memory() {
     let path = format!("/artifact/{}", digest.as_str());
     let machines: Vec<Machine> = (0..4).map(|_| Machine::for_cluster_of(&first)).collect();
     let pass = pass(&first.token("worker"));
-    // The first download loads the node's certificate and code into memory. So measure only the growth after this download.
+    // The first download makes the node load its certificate and code into memory. So measure only the growth after this download.
     assert_eq!(machines[0].fetch(&first.address, &path, Some(&pass)), Ok(200));
     let before = peak(first.pid());
     let fetched: Vec<_> = std::thread::scope(|scope| {

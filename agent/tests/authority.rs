@@ -1,4 +1,4 @@
-//! Tests with real daemons: the certificate authority is replaced while the cluster works.
+//! Tests with real daemons: the certificate authority is replaced while the cluster keeps running.
 
 mod common;
 
@@ -74,7 +74,7 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     until("nodes trust only the new CA", BOUND, || nodes.iter().all(|node| trusted(node) == [new.clone()]).then_some(()));
     until("each node has only its new certificate", BOUND, || nodes.iter().all(|node| certificates(node) == 1).then_some(()));
     let keyring = KeyFiles::new(&nodes[1].data()).keyring().expect("the disk works").expect("a manager has a keyring");
-    assert!(keyring.next.is_none(), "the new keys are now the keyring");
+    assert!(keyring.next.is_none(), "the new keys must have replaced the old ones in the keyring");
 
     // Restart every node from the files on its disk. Then check that new tokens name the new authority, and that the administrator's old
     // certificate is refused.

@@ -45,7 +45,7 @@ fn requests_of_unknown_callers_workers_and_removed_nodes_are_refused() {
     let elsewhere = Daemon::originate();
     elsewhere.until("the node leads", |status| status.leader.is_some());
     let refused = read(&node, Some(&elsewhere.admin())).expect_err("an administrator of another cluster");
-    assert_eq!(refused.code(), Code::Unavailable, "TLS refuses the certificate: {refused}");
+    assert_eq!(refused.code(), Code::Unavailable, "the TLS handshake must fail: {refused}");
 
     let worker = Daemon::join("w1", &node.token("worker"), &[&node.address]);
     let joined = |status: &v1::Status| status.nodes.iter().any(|node| node.name == "w1" && node.state == "ready");
@@ -56,7 +56,7 @@ fn requests_of_unknown_callers_workers_and_removed_nodes_are_refused() {
     assert!(refused.message().contains("only administrators and managers may"), "{refused}");
     let refused = forward(&node, &shown).expect_err("a worker forwards no requests");
     assert_eq!(code(&refused), "denied", "{refused}");
-    assert_eq!(node.status().expect("the leader answers").desired_nodes, 1, "the refused requests changed nothing");
+    assert_eq!(node.status().expect("the leader answers").desired_nodes, 1, "refused requests must change nothing");
 
     // The owner of a worker's machine has no rights in the cluster: the worker refuses the request and names the leader, instead of
     // forwarding the request.
@@ -69,7 +69,7 @@ fn requests_of_unknown_callers_workers_and_removed_nodes_are_refused() {
     let refused = forward(&node, &shown).expect_err("a removed node is refused");
     assert_eq!((refused.code(), code(&refused)), (Code::FailedPrecondition, "removed"), "{refused}");
     let mut worker = worker;
-    assert_eq!(worker.ended().code(), Some(2), "a removed node stops");
+    assert_eq!(worker.ended().code(), Some(2), "a removed node must stop");
     assert!(worker.log().contains("removed from the cluster"), "{}", worker.log());
 }
 
@@ -108,7 +108,7 @@ fn a_joining_node_with_an_invalid_token_exits_with_the_reason() {
         assert!(!log.contains(token.as_str()), "the log must not contain the token");
     }
     let names = |status: v1::Status| status.nodes.into_iter().map(|node| node.name).collect::<Vec<_>>();
-    assert_eq!(names(node.status().expect("the leader answers")).len(), 2, "no other node has joined");
+    assert_eq!(names(node.status().expect("the leader answers")).len(), 2, "the refused nodes must not have joined");
     assert_eq!(names(other.status().expect("the leader answers")).len(), 1);
     drop(first);
 }

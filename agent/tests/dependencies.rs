@@ -79,7 +79,7 @@ fn policy() -> Policy {
     toml::from_str(&text).expect("deny.toml has the format of cargo-deny")
 }
 
-/// All packages that are built for the first target in the policy, including our own packages and build tools.
+/// All packages that are built for the policy's first target, including our own packages and build tools.
 fn packages(policy: &Policy) -> Vec<Package> {
     let mut cargo = Command::new(env!("CARGO"));
     let args = ["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", &policy.graph.targets[0]];
@@ -179,7 +179,7 @@ fn every_duplicate_crate_has_a_reason_in_deny_toml() {
             unexplained.push(format!("{name} {versions:?}"));
         }
     }
-    assert!(unexplained.is_empty(), "two copies and no `skip` in deny.toml: {unexplained:#?}");
+    assert!(unexplained.is_empty(), "these crates have several versions, but no `skip` in deny.toml: {unexplained:#?}");
     assert!(skipped.is_empty(), "deny.toml skips crates that the build no longer uses: {skipped:?}");
 }
 

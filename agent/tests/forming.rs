@@ -1,4 +1,4 @@
-//! Tests how nodes form a cluster, with nothing but their config files.
+//! Tests how nodes form a cluster when they are given only their config files.
 
 mod common;
 
@@ -8,7 +8,7 @@ use common::{BOUND, Daemon, until};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 
-/// The test waits until a node has tried this many times to find a cluster. The attempts are at least half a second apart, so together they
+/// How many attempts to find a cluster the test waits for. The attempts are at least half a second apart, so together they
 /// take several times as long as `originate_after`.
 const LOOKS: usize = 8;
 
@@ -136,7 +136,7 @@ fn a_node_waits_for_a_cluster_without_a_majority_and_creates_no_second_one() {
     nodes[1].kill();
     nodes[2].kill();
 
-    // This seed never answers. The test uses it to count how often the node looks for a cluster.
+    // This listener is a seed that never answers. The test uses it to count how often the node looks for a cluster.
     let counter = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let seeds = [nodes[0].address.clone(), counter.local_addr().expect("the socket is bound").to_string()];
     let mut late =

@@ -106,8 +106,8 @@ fn a_worker_can_report_only_for_itself() {
         common::block_on(async |spawner| {
             let channel = thief.channel(&spawner, &target.address);
             let (mut disco, mut peer) = (channel.admin_client(), channel.peer_client());
-            // The only nodes that a worker knows are the managers. So the worker treats even a caller with its own certificate as an
-            // unknown node.
+            // The only nodes that a worker knows are the managers. So the worker treats this caller as an unknown node, even though the
+            // caller presents the worker's own certificate.
             let (code, words) = match target.address == first.address {
                 true => (Code::PermissionDenied, "is a worker; only"),
                 false => (Code::Unauthenticated, "is not a node of this cluster"),
@@ -149,7 +149,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
     let before = (first.picture(), first.member().term);
     let member = |name: &str| status.nodes.iter().find(|node| node.name == name).expect("the node has joined").member;
     let thief = Intruder::posing_as(&third);
-    // Forge messages that would depose the leader or rewrite its log. Send them in the name of each other member.
+    // Forge messages that would depose the leader or rewrite its log. Send them in the name of each of the other members.
     let forged = |from: u64| [vote(1, from, 1000), heartbeat(1, from, 1000), append(1, from, 1000)];
     let batch = |messages: Vec<Vec<u8>>| v1::RaftBatch { messages, to_member: 1, ..Default::default() };
     common::block_on(async |spawner| {
@@ -261,7 +261,7 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
     assert_eq!(first.status().expect("the leader answers").nodes.len(), 2);
 }
 
-/// Waits until the node accepts this caller as a manager. To detect this, the function sends a request without a keyring. The node
+/// Waits until the node accepts this caller as a manager. To find out, the function sends a request without a keyring. The node
 /// complains about the keyring only if it has accepted the caller.
 async fn manager_is_known_at(channel: &proto::Channel) {
     let known = async {
@@ -294,7 +294,7 @@ fn varint(mut value: u64, out: &mut Vec<u8>) {
 
 /// Encodes raft-rs' `eraftpb.Message`. Its fields: msg_type 1, to 2, from 3, term 4, log_term 5, index 6, commit 8.
 fn message(kind: u64, to: u64, from: u64, term: u64) -> Vec<u8> {
-    // All data that nodes exchange begins with its version.
+    // Every message between nodes begins with a format version.
     let mut bytes = vec![1];
     for (field, value) in [(1, kind), (2, to), (3, from), (4, term), (5, term), (6, 1 << 40), (8, 1 << 40)] {
         varint(field << 3, &mut bytes);

@@ -1,5 +1,5 @@
-//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must name the file and what is wrong with it.
-//! It must change nothing, and must never continue with an empty store.
+//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must name the file and say what is wrong with
+//! it. The daemon must change nothing, and must never continue with an empty store.
 
 mod common;
 
@@ -113,8 +113,8 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     for (number, (name, harm, words)) in table.iter().enumerate() {
         let path = node.data().join(name);
         harm.hurt(&path);
-        // If the keyring is damaged, allow the store to change. The daemon must open the store to learn whether there should be a keyring,
-        // and the database library redb writes to every file that it opens.
+        // If the keyring is damaged, allow the store to change. The daemon has to open the store to learn whether there should be a
+        // keyring, and the database library redb writes to every file that it opens.
         let opened = *name == "keyring";
         let untouched = || {
             let mut files = files(&node.data());
@@ -133,7 +133,7 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
             "row {number}, {name}: `{words}` is not in: {said}"
         );
         let is_store = *name == "store.redb" && said.contains("hint: ");
-        assert!(!is_store || said.contains("hint: do not use an older copy"), "row {number}: an old store could lose writes: {said}");
+        assert!(!is_store || said.contains("hint: do not use an older copy"), "row {number}: the hint lacks the warning: {said}");
         assert!(!said.contains("panicked") && said.chars().all(|c| c == '\n' || !c.is_control()), "row {number}: {said:?}");
         assert!(untouched() == hurt, "row {number}, {name}: a file was changed or created");
         if matches!(harm, Harm::Folder) {
@@ -206,7 +206,7 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     first
         .until("the node with the full disk is lost", |status| status.nodes.iter().any(|node| node.name == "poor" && node.state == "lost"));
 
-    // The disk has room again. The node must come back with everything it had.
+    // Free the disk space again. The node must come back with all its data.
     drop(hog);
     poor.start();
     first.until("the node with the full disk is ready again", |status| {
@@ -245,11 +245,11 @@ impl Disk {
     fn make(folder: &Path) -> Disk {
         fs::create_dir_all(folder).expect("the disk works");
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", Disk::SIZE, "tmpfs"]).arg(folder).stderr(Stdio::null()).status();
-        assert!(mount.is_ok_and(|status| status.success()), "mount");
+        assert!(mount.is_ok_and(|status| status.success()), "cannot mount the tmpfs");
         Disk { folder: folder.to_owned() }
     }
 
-    /// Takes all free space until the returned value is dropped.
+    /// Fills the disk. Dropping the returned value frees the space again.
     fn fill(&self) -> Hog {
         let path = self.folder.join("hog");
         let mut file = fs::File::create(&path).expect("the disk works");

@@ -1,4 +1,4 @@
-//! Tests attacks that anyone can make on a node's port without a certificate: random bytes, plain HTTP, and many connections.
+//! Tests attacks on a node's port that need no certificate: random bytes, plain HTTP, and many connections.
 
 mod common;
 
@@ -32,7 +32,7 @@ fn leader() -> Daemon {
     first
 }
 
-/// Resident memory without file pages.
+/// The node's resident memory in KiB, excluding file-backed pages.
 fn anonymous_kib(node: &Daemon) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("the process runs");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the kernel reports the size");
@@ -113,7 +113,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     // Now add callers that have no certificate. They finish the TLS handshake and then send nothing.
     let tls = Intruder::stranger().tls();
     let strangers: Vec<_> = (0..200).filter_map(|_| shaken(connect(&node), tls.clone())).collect();
-    assert!(strangers.len() > 100, "only {} got to the end of the handshake", strangers.len());
+    assert!(strangers.len() > 100, "only {} callers completed the handshake", strangers.len());
     admin_gets_through(&node, &admin);
     let grown = anonymous_kib(&node).saturating_sub(before);
     assert!(grown < GROWTH_KIB_MAX, "grew by {grown} KiB");
@@ -125,7 +125,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
 fn sixty_unknown_callers_with_as_many_requests_as_allowed_use_little_memory() {
     let node = leader();
     let before = anonymous_kib(&node);
-    // A join request that is almost as large as allowed, with headers that are as long as allowed.
+    // Build a join request whose body and headers are both close to their size limits.
     let large = || {
         let labels = (0..15).map(|n| (n.to_string(), "x".repeat(1000))).collect();
         let mut request = tonic::Request::new(v1::JoinRequest { labels, ..Default::default() });
@@ -214,7 +214,7 @@ fn a_handshake_that_never_ends_is_closed() {
     let node = leader();
     let begun = Instant::now();
     let mut slow: Vec<TcpStream> = (0..10).map(|_| connect(&node)).collect();
-    // Send single bytes: the time limit is for the whole handshake, not for the pause between two bytes.
+    // Keep sending single bytes, to check that the time limit covers the whole handshake and not just the pause between two bytes.
     let mut open = slow.len();
     until("the node to close all unfinished handshakes", common::BOUND, || {
         slow.retain_mut(|stream| {

@@ -1,5 +1,5 @@
-//! Tests attacks with wrong, used, guessed and replayed join tokens. Further attacks try to get a role that the token does not grant, or
-//! send malformed requests.
+//! Tests attacks with join tokens that are wrong, already used, guessed or replayed. Also tests malformed join requests, and attempts to
+//! get a role that the token does not grant.
 
 mod common;
 
@@ -59,8 +59,8 @@ fn wrong_expired_and_used_tokens_are_refused_with_the_reason_and_change_nothing(
         assert_eq!(joiner.ended().code(), Some(2), "{name}");
         let said = joiner.log();
         assert!(said.contains("error: ") && said.contains(words), "{name}: {said}");
-        assert!(!said.contains(apart(token).1), "{name} prints its secret: {said}");
-        assert!(!joiner.data().join("identity.toml").exists(), "{name}: a refused node has an identity");
+        assert!(!said.contains(apart(token).1), "{name} must not print its secret: {said}");
+        assert!(!joiner.data().join("identity.toml").exists(), "{name}: a refused node must not get an identity");
     }
     assert_eq!(first.picture(), before);
     drop(guest);
@@ -77,7 +77,7 @@ fn a_token_is_valid_for_its_number_of_nodes_and_counts_each_key_once() {
     let mut nodes: Vec<Daemon> = ["w1", "w2"].iter().map(|name| Daemon::join(name, &created.token, &[&first.address])).collect();
     let ready = |status: &v1::Status| status.nodes.iter().filter(|node| node.state == "ready").count() == 3;
     first.until("both nodes have joined", ready);
-    // A node that restarts does not use the token again.
+    // Restart a node. That must not count as another use of the token.
     nodes[0].kill();
     nodes[0].start();
     first.until("w1 is ready again", ready);
@@ -151,7 +151,7 @@ fn wrong_tokens_take_half_a_second_each_and_at_most_ten_a_second_are_checked() {
             assert!(took >= Duration::from_millis(500), "{code:?} after {took:?}");
         }
     }
-    // The node checks ten guesses at once, and ten more per second. Round the elapsed time up to whole seconds.
+    // The node allows a burst of ten guesses, and then ten per second. Round the elapsed time up to whole seconds.
     let most = 10 + (began.elapsed().as_secs() as usize + 1) * 10;
     assert!(heard >= 1 && heard <= most && unheard >= 1, "the node checked {heard} of {GUESSES} tokens in {:?}", began.elapsed());
     assert_eq!(first.picture(), before);
@@ -177,7 +177,7 @@ fn a_valid_token_is_accepted_at_once_while_four_addresses_try_wrong_ones() {
                             sent_away.fetch_add(usize::from(refused.code() == Code::ResourceExhausted), Ordering::Relaxed);
                         }
                     };
-                    // As many requests as one connection may have open at once.
+                    // Keep four requests open, which is the limit for one connection.
                     zip(zip(guess(), guess()), zip(guess(), guess())).await;
                 });
             });
@@ -271,7 +271,7 @@ fn a_worker_token_creates_no_voter_and_other_roles_have_no_token() {
     }
     let worker = Daemon::join("worker", &first.token("worker"), &[&first.address]);
     first.until("the worker is ready", |status| status.nodes.iter().any(|node| node.name == "worker" && node.state == "ready"));
-    // The worker joined and was ready before m2 and m3. So it would have got the first free seat if its role had allowed that.
+    // The worker joined and was ready before m2 and m3. So if workers could get seats, it would have taken the first free one.
     let others: Vec<Daemon> = ["m2", "m3"].iter().map(|name| Daemon::join(name, &first.token("manager"), &[&first.address])).collect();
     let status = first.until("three voters", |status| status.voters.len() == 3);
     let found = status.nodes.iter().find(|node| node.name == "worker").expect("the node has joined");
@@ -318,7 +318,7 @@ fn junk_instead_of_a_join_request_is_refused_and_changes_nothing() {
             let channel = stranger.channel(&spawner, &first.address);
             let outcome = loop {
                 let outcome = join(&channel, &token, &request).await;
-                // The node limits the number of join requests per second. Repeat a request that was over the limit.
+                // The node limits the number of join requests per second. If this request exceeded the limit, retry it.
                 if outcome.as_ref().is_err_and(|status| status.code() == Code::ResourceExhausted) {
                     async_io::Timer::after(Duration::from_millis(100)).await;
                     continue;

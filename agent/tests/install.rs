@@ -44,7 +44,7 @@ fn write_program(path: &Path, command: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// A copy of the release, and a folder with older programs.
+/// A simulated machine. It has a copy of the release, and a `bin` folder with older programs.
 struct Machine {
     folder: TempDir,
 }
@@ -84,7 +84,7 @@ impl Machine {
         command
     }
 
-    /// What the installed programs print, and the number of other files in their folder.
+    /// Returns the output of the installed programs, and the number of other files in their folder.
     fn programs(&self) -> (String, usize) {
         let said = ["disco", "discod"].map(|program| Command::new(self.path("bin").join(program)).output().unwrap().stdout);
         (String::from_utf8(said.concat()).unwrap(), fs::read_dir(self.path("bin")).unwrap().count() - said.len())
@@ -152,7 +152,7 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
 }
 
-/// Each case damages the release or the machine, and names the error that the user must see.
+/// Each test case damages the release or the machine, and names the error that the user must see.
 #[test]
 fn a_refused_release_leaves_the_old_programs() {
     type Damage = fn(&Machine, &mut Command);

@@ -77,7 +77,7 @@ impl End {
         End { node, key, trust, replica, inbox, peers, runtime, keyring, tasks, _folder: folder }
     }
 
-    /// Serves this node's API until the returned task is dropped. `manager` says whether the caller is known as a manager.
+    /// Serves this node's API until the returned task is dropped. `manager` says whether this node regards `caller` as a manager.
     fn serve(&self, spawner: &Spawner, at: SocketAddr, caller: &End, manager: bool) -> (SocketAddr, smol::Task<()>) {
         let callers = CallerVerifier::new(ClusterId(1), self.trust.clone(), 0);
         let folder = self._folder.path().to_owned();
@@ -269,7 +269,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         labels: Default::default(),
         unreached: vec![],
     };
-    // An answer in which `there` says that it leads.
+    // An answer in which the node `there` claims to be the leader.
     let leads = |there: &End, address: &str| Answer::Reported {
         log: Default::default(),
         leader: there.node,
@@ -293,7 +293,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         };
         let reporting = async {
             // Report three times: to an unknown node that is not a manager, to a node that is already known as a manager, and to an unknown
-            // node that proves that it is a manager. Only the last two answers may be believed.
+            // node that proves that it is a manager. The reporter must believe only the last two answers.
             let ways = [
                 ManagerAddress::unknown(address.clone()),
                 ManagerAddress::to(there.node, address.clone()),

@@ -12,11 +12,11 @@ use std::{
 };
 
 const CHILD: &str = "LOG_FILE_CHILD";
-/// The variable with the text that the child adds to each line.
+/// The environment variable that holds the text for the child to append to each line.
 const FILLER: &str = "LOG_FILE_FILLER";
 const LINES: usize = 300;
 
-/// The code of the process that writes the log. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that writes the log. Does nothing when run as a normal test.
 #[test]
 fn child() {
     if env::var_os(CHILD).is_none() {

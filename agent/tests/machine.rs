@@ -30,26 +30,26 @@ use std::{
 };
 
 const INSIDE: &str = "DISCO_INSIDE_VM";
-/// How many programs `starts_beside_threads` starts. This is plenty: if a forked child wrongly needs libc's lock, even the first start
-/// hangs.
+/// How many programs `starts_beside_threads` starts. This number is more than enough: if a forked child wrongly needed libc's lock, even
+/// the first start would hang.
 const STARTS: u32 = 100;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 type Check = (&'static str, fn());
 
 const CHECKS: &[Check] = &[
-    ("programs start as other users while threads of the runner end", starts_beside_threads),
-    ("a task that made groups of its own leaves none, and may start again", groups_inside_groups),
+    ("the runner starts programs as other users while its threads are exiting", starts_beside_threads),
+    ("the control groups that a task made are removed, and the task can start again", groups_inside_groups),
     ("an installed node starts, and its tasks continue while it restarts", an_installed_node),
     ("a task gets no more memory than its service says", a_task_over_its_memory_limit),
     ("a hostile task reaches neither the daemon nor its files, groups and credentials", a_hostile_task),
-    ("systemd starts a node again that hangs", a_node_that_hangs),
+    ("systemd restarts a node that hangs", a_node_that_hangs),
     ("a runner that is killed starts again, and its tasks continue", a_killed_runner),
 ];
 
 fn main() -> ExitCode {
     if std::env::var_os("DISCO_BIN").is_none() {
-        println!("skipped: `scripts/test machine` builds the release that is installed, and the machine");
+        println!("skipped: run `scripts/test machine`, which builds the emulated machine and the release to install");
         return ExitCode::SUCCESS;
     }
     if std::env::var_os(INSIDE).is_none() {
@@ -172,14 +172,14 @@ fn a_node_that_hangs() {
 fn goes_on(task: u32) {
     until("the node leads", || INSTALLED.status()?.leader);
     assert_eq!(INSTALLED.running(), task);
-    assert!(Path::new(&format!("/proc/{task}")).exists(), "the task ended");
+    assert!(Path::new(&format!("/proc/{task}")).exists(), "the task's process must still exist");
 }
 
 fn a_task_over_its_memory_limit() {
-    // tail keeps what it reads until a line ends, and /dev/zero has no line ends. So its memory grows without limit.
+    // `tail` buffers its input until a line ends, and /dev/zero has no line ends. So the memory use of `tail` grows without limit.
     INSTALLED.declare("{ command: ['tail', '/dev/zero'], memory: '16MiB', restart: { policy: 'never' } }");
     // The new declaration starts a rolling update of the service. The update stops when the new task is killed, and reports the reason.
-    until("the task is killed for its memory", || {
+    until("the task is killed for exceeding its memory limit", || {
         let service = INSTALLED.status()?.services.into_iter().next()?;
         service.roll_problem.contains("killed: it needed more memory than its limit of 16 MiB").then_some(())
     });
@@ -212,14 +212,11 @@ echo "tried as $(id -u) with $daemon $runner $mover"
 "#;
 
 fn a_hostile_task() {
-    // As root, the same lines must succeed. Otherwise their failure as another user would prove nothing.
+    // First check that the operations succeed as root. Otherwise it would prove nothing that they fail in a task.
     fs::write("/run/hostile", HOSTILE).expect("root may do this");
     let root = run("sh /run/hostile");
     for word in ["ls /var/lib/disco", "runner.sock", "kill -0", "environ", "memory.max"] {
-        assert!(
-            root.lines().any(|line| line.starts_with("could: ") && line.contains(word)),
-            "root could not do this either: {word}\n{root}"
-        );
+        assert!(root.lines().any(|line| line.starts_with("could: ") && line.contains(word)), "this must succeed as root: {word}\n{root}");
     }
     // The emulated machine has no network, so only check that the routing rule exists. The rule keeps tasks from reaching a cloud's
     // metadata service.

@@ -19,7 +19,7 @@ fn prefer(node: &str, role: &str) -> Op {
     Op::NodePrefer(v1::NodePrefer { node: node.into(), role: role.into() })
 }
 
-/// The node n1, which created the cluster, and two managers that joined it.
+/// Starts a cluster of three nodes: n1 creates it, and n2 and n3 join with a manager's token.
 fn three_nodes() -> Vec<Daemon> {
     let mut nodes = vec![Daemon::originate()];
     nodes[0].until("the node leads", |status| status.leader.is_some());
@@ -138,7 +138,7 @@ fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
 }
 
-/// Replaces a stopped node's certificate with one that was issued this many days ago.
+/// Replaces a stopped node's certificate with one that is backdated by `days` days.
 fn age_certificate(node: &Daemon, authority: &Authority, days: u64) {
     let (files, shown) = (KeyFiles::new(&node.data()), identity(node));
     let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
@@ -309,8 +309,8 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
         let term = nodes[0].member().term;
         let place = ["n1", "n2", "n3"].iter().position(|name| *name == old).expect("the leader is one of these nodes");
         assert_eq!(nodes[place].stop().code(), Some(0), "{}", nodes[place].log());
-        // The leader transferred its leadership before it ended. So its successor was elected in the very next term, without waiting for an
-        // election timeout.
+        // The leader must have transferred its leadership before it ended. If it did, its successor was elected in the very next term,
+        // without waiting for an election timeout.
         let next = &nodes[(place + 1) % 3];
         let successors: Vec<v1::Member> = nodes.iter().enumerate().filter(|(n, _)| *n != place).map(|(_, node)| node.member()).collect();
         assert!(successors.iter().all(|member| member.term == term + 1), "{old} stopped in term {term}: {successors:?}");

@@ -61,7 +61,7 @@ fn a_node_that_cannot_be_called_runs_tasks_but_gets_no_seat_and_blocks_no_promot
     run_everywhere(&first);
     let status = first.until("the service runs on n2, too", |status| running(status).contains(&named(status, "n2").id.as_str()));
 
-    // Each manager reaches n2 over a connection that n2 makes.
+    // Each manager must be able to reach n2 over a connection that n2 opens.
     let n2 = &named(&status, "n2").id;
     let task = status.services.iter().flat_map(|service| &service.tasks).find(|task| task.node == *n2).expect("it runs");
     for manager in others.iter().chain([&first]) {
@@ -93,8 +93,8 @@ fn node_name_in(socket: &std::path::Path, task: &str) -> Result<String, tonic::S
     })
 }
 
-/// A cluster.js with two linked services. `db` answers on n2 only. `caller` connects to `db` repeatedly, and ends when it receives the
-/// answer from n2.
+/// A cluster.js with two linked services. Only the `db` task on n2 answers. `caller` connects to `db` repeatedly, and ends when it
+/// receives the answer from n2.
 const LINKED: &str = r#"export async function init() {
     return new Cluster({ name: 'test', provider: await LocalProvider.init({ name: 'l' }) });
 }

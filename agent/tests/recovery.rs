@@ -40,8 +40,8 @@ fn a_learner_can_continue_without_the_only_voter() {
     let learner = Daemon::join("n2", &voter.token("manager"), &[&voter.address]);
     let status = voter.until("a voter and a learner", |status| status.voters.len() == 1 && status.learners.len() == 1);
     voter.set("k", "v").expect("the leader answers");
-    // Read the learner's own copy. A normal read would not prove that the learner has the key: the voter answers that read, and commits
-    // writes without waiting for the learner.
+    // Read the learner's own copy. A normal read would not prove that the learner has the key, because the voter would answer it. The voter
+    // commits writes without waiting for the learner.
     until("the learner has the key", BOUND, || (own_value(&learner, "k").as_deref() == Some(b"v")).then_some(()));
     let lost = id_of(&status, "n1");
     voter.kill();
@@ -83,7 +83,7 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     lost.iter_mut().for_each(Daemon::kill);
     let ids: Vec<String> = ["n3", "n4", "n5"].iter().map(|name| id_of(&status, name)).collect();
 
-    // Requests are refused, and the message names the missing managers.
+    // Requests must be refused with a message that names the missing managers.
     let named = |text: &str| ["n3", "n4", "n5"].iter().all(|name| text.contains(&format!("{name} (127."))) && !text.contains("n2 (");
     until("the refusal of a write names the missing managers", BOUND, || {
         nodes[0].set("unknown", "w").err().filter(|status| named(status.message()))
@@ -124,7 +124,7 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     nodes[0].until("new nodes become managers", |status| status.voters.len() == 3);
     nodes[1].set("k", "after").expect("a follower forwards");
 
-    // The recovered cluster survives a restart.
+    // The recovered cluster must survive a restart.
     nodes[0].kill();
     nodes[0].start();
     nodes[0].until("a leader", |status| status.leader.is_some());
@@ -203,7 +203,7 @@ fn a_worker_reveals_that_the_only_manager_has_lost_writes() {
     for _ in 0..20 {
         until("the write succeeds", BOUND, || manager.set("k", "v").ok());
     }
-    // The worker writes this file when the leader answers it.
+    // The worker writes this file when it gets an answer from the leader.
     let managers = worker.data().join("managers");
     fs::remove_file(&managers).expect("the worker knows its managers");
     worker.start();

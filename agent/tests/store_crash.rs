@@ -67,7 +67,7 @@ fn last_batch(restored: &Restored) -> u64 {
     last
 }
 
-/// The code of the writing process. When it runs as a normal test, it does nothing.
+/// The entry point of the writer process. Does nothing when run as a normal test.
 #[test]
 fn child() {
     let Ok(path) = env::var(CHILD) else { return };
@@ -92,7 +92,7 @@ fn child() {
     }
 }
 
-/// Prints a line at once and with a single write, so that a kill neither loses it nor cuts it in two.
+/// Prints a line with a single write and flushes it, so that a kill neither loses it nor cuts it in two.
 fn say(line: &str) {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(format!("{line}\n").as_bytes()).and_then(|()| stdout.flush()).expect("the parent reads");
@@ -194,7 +194,7 @@ fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
                 None => panic!("round {round}: the writer ended"),
             }
         }
-        // The kill comes at a random moment during one of the next writes.
+        // Wait for a random time, so that the kill hits one of the next writes at a random point.
         for _ in 0..chance.below(20_000) {
             std::thread::yield_now();
         }
@@ -253,8 +253,8 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
         let (mut refused, mut unharmed) = (0, 0);
         let positions: Vec<usize> = (0..320).chain((0..500).map(|_| chance.below(whole.len() as u64) as usize)).collect();
         for position in positions {
-            // Bit 0 of byte 9 says which of two commits is the newest. No checksum covers it, and both commits are valid, so the store
-            // cannot notice this change.
+            // Leave bit 0 of byte 9 alone. It says which of two commits is the newest. No checksum covers it, and both commits are valid,
+            // so the store could not notice that the bit was flipped.
             let flip = if position == 9 { 0xFE } else { 0xFF };
             let mut damaged = whole.clone();
             damaged[position] ^= flip;
@@ -406,5 +406,5 @@ fn the_file_stays_small_under_endless_writes() {
         size_max = size_max.max(fs::metadata(&path).expect("the file exists").len());
     }
     println!("largest file: {} KiB", size_max / 1024);
-    assert!(size_max < 4 * 1024 * 1024, "{size_max} bytes for at most 55 entries and a snapshot of 70 KB");
+    assert!(size_max < 4 * 1024 * 1024, "{size_max} bytes is too much for at most 55 entries and a snapshot of 70 KB");
 }

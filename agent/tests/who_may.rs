@@ -89,7 +89,7 @@ fn the_table_has_every_method_and_every_plain_route() {
     assert_eq!(plain.len(), routes, "decide who may use a new plain route, and add it to the table");
 }
 
-/// Calls a method in a way that changes nothing, even if the caller may call it.
+/// Calls a method with a harmless request, so that nothing changes even if the call is allowed.
 async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     let (mut disco, mut join, mut peer) = (channel.admin_client(), channel.join_client(), channel.peer_client());
     let logs = || v1::LogsRequest { service: "none".into(), ..Default::default() };
@@ -157,7 +157,7 @@ async fn told(method: &str, channel: &Channel) -> String {
             (Code::PermissionDenied, "") => return status.message().into(),
             (Code::Unauthenticated, "") => return "unauthenticated".into(),
             (_, "unauthenticated" | "denied" | "removed" | "revoked" | "unlisted") => return code.into(),
-            // The caller may call the method. Only the content of this request is invalid.
+            // The call is allowed. Only the content of this request is invalid.
             (Code::InvalidArgument | Code::NotFound, _) => return "yes".into(),
             _ => panic!("{method}: {status:?}"),
         };
@@ -234,7 +234,7 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
         wrong
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(leader.picture(), before, "no call may change anything");
+    assert_eq!(leader.picture(), before, "the calls must not change anything");
 }
 
 fn caller_of(column: usize) -> &'static str {

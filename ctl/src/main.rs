@@ -2,8 +2,8 @@
 //!
 //! A command goes through these folders: `args` parses the command line into a `Command`, `folder` finds out which cluster is meant,
 //! `cluster` sends the requests, and `render` shows the answer. `disco` stores its state between commands in the project folder's
-//! `.disco/`. `bootstrap`, `destroy` and a `plan` before the first bootstrap also run the folder's client.js, in a child process
-//! (`script`).
+//! `.disco/`. `bootstrap` and `destroy` also run the folder's client.js in a child process (`script`), and so does `plan` before the first
+//! bootstrap.
 
 mod args;
 mod cluster;

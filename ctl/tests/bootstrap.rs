@@ -1,8 +1,8 @@
 //! Tests `disco bootstrap` and the commands that usually follow it. The tests run them as a user would, with real programs, processes and
 //! folders.
 //!
-//! The tests use the `disco` and `discod` from this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and so its
-//! own cluster and loopback addresses. Even a failed test leaves no process behind.
+//! The tests use the `disco` and `discod` from this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and
+//! therefore its own cluster and loopback addresses. Even a failed test leaves no process behind.
 
 use memprof::{Watch, cluster::Cluster};
 use serde_json::Value;
@@ -81,7 +81,7 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A running command that prints until it is stopped, and the lines that it has printed.
+/// A running command that keeps printing until it is stopped. `lines` receives its output.
 struct Follower {
     child: Child,
     lines: Receiver<String>,

@@ -1,5 +1,5 @@
-//! Tests how a second project folder gets access to a cluster that another folder created. Also tests how the second folder gets access
-//! again after the certificate authority (CA) was replaced.
+//! Tests how a second project folder gets access to a cluster that another folder created. Also tests how the second folder regains access
+//! after the certificate authority (CA) has been replaced.
 
 mod common;
 
@@ -21,7 +21,7 @@ fn elsewhere(folder: &Path, args: &[&str]) -> Output {
 fn refused(output: &Output, words: &[&str]) {
     let said = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(words.iter().all(|word| said.contains(word)), "{words:?} are not all in: {said}");
+    assert!(words.iter().all(|word| said.contains(word)), "expected all of {words:?} in: {said}");
 }
 
 #[test]
@@ -93,7 +93,7 @@ fn a_colleague_is_revoked(project: &Project, there: &Path) {
     let listed = admins(project);
     let names: Vec<&str> = listed.iter().map(|(name, _, _)| name.as_str()).collect();
     let [(own, by, true), (_, let_in_by, false), (_, by_socket, false)] = &listed[..] else { panic!("{listed:?}") };
-    assert_eq!(names[1..], ["lab", "third"], "administrators must have the names of their folders");
+    assert_eq!(names[1..], ["lab", "third"], "administrators must be named after their folders");
     assert!(by.starts_with("bootstrap, ") && let_in_by == own && by_socket.starts_with("control.sock of "), "{listed:?}");
     assert!(project.ok(&["ca", "ls"]).lines().any(|line| line.starts_with(own) && line.ends_with("this folder")));
 

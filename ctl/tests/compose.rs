@@ -70,7 +70,7 @@ fn a_compose_file_runs_without_changes() {
     wait_until(SOON, "the service `copy` to call `web` by its name", has_copied, || project.tell());
     assert!(project.ok(&["secret", "ls"]).contains("shop-SHOP_PASSWORD"));
 
-    // Change a value in .env. It must reach the service, although the declaration stays the same.
+    // Change a value in .env. The new value must reach the service, even though the Compose file stays the same.
     project.write(".env", "SHOP_PASSWORD=hunter3\n");
     project.ok(&["apply", "--yes"]);
     says("hello hunter3");

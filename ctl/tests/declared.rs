@@ -1,4 +1,4 @@
-//! Tests what a user sees of cluster.js and its services: messages, exit codes, and what a command changes.
+//! Tests the user-visible behaviour of cluster.js and its services: messages, exit codes, and what a command changes.
 
 mod common;
 
@@ -90,7 +90,7 @@ fn apply_shows_the_plan_first_and_waits_for_the_end_of_every_rollout() {
 
     let (code, _, words) = run(&project, &["service", "rm", "tikc", "--yes"]);
     assert_eq!((code, words.as_str()), (1, "error: there is no service `tikc`\nhint: did you mean `tick`?\n"));
-    assert_eq!(run(&project, &["service", "rm", "tick"]).0, 1, "without a confirmation nothing may change");
+    assert_eq!(run(&project, &["service", "rm", "tick"]).0, 1, "the command must fail without a confirmation");
     project.ok(&["service", "rm", "tick", "--yes"]);
     assert_eq!(json(&project, &["service", "ls", "--json"]), Value::Array(vec![]));
     project.ok(&["destroy", "--yes"]);
@@ -217,7 +217,7 @@ fn apply_does_not_wait_for_a_service_that_cannot_run_and_shows_the_reason() {
 fn expressions_are_evaluated_one_by_one_or_line_by_line() {
     let project = alone(&tick(1));
     project.ok(&["bootstrap", "--yes"]);
-    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "must print no quotes");
+    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "strings must be printed unquoted");
     assert_eq!(json(&project, &["eval", "1 + 1", "--json"])["value"], 2);
     assert_eq!(json(&project, &["eval", "cluster.services()", "--json"])["value"][0]["name"], "tick");
     let (code, out, words) = run(&project, &["eval", "nothing.here"]);
@@ -291,7 +291,7 @@ fn followed_logs_have_no_missing_or_repeated_lines_after_the_leader_dies() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Types an answer when `disco` asks for it on a terminal. Returns everything that the terminal has shown.
+/// Runs `disco` on a terminal, and types `answer` at its prompt. Returns everything that the terminal has shown.
 fn answer(project: &Project, command: &str, answer: &str) -> String {
     // `script` gives `disco` a terminal.
     let mut terminal = Command::new("script");

@@ -1,4 +1,4 @@
-//! Kills real daemons and checks what docs/figures.md promises after each failure.
+//! Kills real daemons and checks after each failure that the promises in docs/figures.md hold.
 
 mod common;
 

@@ -1,5 +1,5 @@
-//! Tests that a task can call other services as soon as it starts. Each task in this test calls another service with its very first
-//! command, and does not retry.
+//! Tests that a task can call other services as soon as it starts. Each task in this test calls another service as its very first action,
+//! and does not retry.
 //! The nodes run containers, so the test needs root.
 
 mod common;
@@ -31,7 +31,7 @@ export function configure(cluster) {{ {services} }}\n"
     )
 }
 
-/// Waits until each task of `boxed` and `plain` has made `times` calls to `page`. Each call must have reached the page.
+/// Waits until each task of `boxed` and `plain` has made `times` calls to `page`. Then checks that every call succeeded.
 fn all_reach(project: &Project, times: usize) {
     for service in ["boxed", "plain"] {
         let said = || project.ok(&["logs", service]);

@@ -25,7 +25,7 @@ export async function bootstrap(cluster) {
   await cluster.attach_ip();
   await cluster.ssh_install();
 }";
-/// A service with one task on every node, so tasks start and end together with nodes.
+/// A service with one task on every node, so that tasks start and stop as nodes come and go.
 const CONFIGURE_JS: &str = "
 export function configure(cluster) { cluster.service('calm', { command: ['sleep', '1000000'], replicas: 'every-node' }); }";
 
@@ -85,11 +85,11 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
     println!("{} writes acknowledged, longest gap {longest:.2?}", acknowledged.len());
     project.has_all(&acknowledged);
     let recovered = events(&project).iter().any(|event| event["name"] == "cluster.recovered");
-    assert!(!recovered, "no manager may have continued without the others");
+    assert!(!recovered, "unexpected recovery: a manager continued without the others");
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A daemon that was started by hand. It ends with the test, even if the test fails.
+/// A daemon that was started by hand. It is killed when the test ends, even if the test fails.
 struct ByHand(Child);
 
 impl Drop for ByHand {

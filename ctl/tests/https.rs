@@ -106,7 +106,7 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     }
     wait_until(SOON, "all names have certificates", || valid(&project) == names.len(), || project.tell());
     applying.wait().expect("it was started");
-    assert_eq!(pebble.issued(), names.len(), "no certificate may be issued twice");
+    assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
     for name in &names {
         let url = format!("https://{name}/");
         wait_until(SOON, &format!("{url} leads to the first name"), || shows_page(&url), || format!("{:?}", browse(&issuer, &url)));
@@ -114,8 +114,8 @@ fn public_names_get_their_certificates_although_leaders_end_during_the_orders() 
     project.ok(&["destroy", "--yes"]);
 }
 
-/// In this test, Pebble's certificates are valid for only 40 s. The cluster proves that it owns the wildcard name with DNS records, which
-/// are set by functions in cluster.js. For `own.example.org`, the user provides the certificate.
+/// In this test, Pebble's certificates are valid for only 40 s. To prove that it owns the wildcard name, the cluster sets DNS records by
+/// calling functions in cluster.js. For `own.example.org`, the user provides the certificate.
 #[test]
 fn certificates_are_renewed_in_time_and_a_person_can_bring_one() {
     const LIFE_SECS: u64 = 40;

@@ -61,7 +61,7 @@ impl Drop for Machine {
     }
 }
 
-/// Three addresses that no other test on this machine uses.
+/// Returns three addresses that are not used by any other test on this machine.
 fn addresses() -> [String; 3] {
     let pid = std::process::id();
     [1, 2, 3].map(|host| format!("127.{}.{}.{host}", 2 + pid % 62, pid / 62 % 256))
@@ -74,7 +74,7 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     assert!(init.status.success(), "{}", text(&init.stderr));
     let addresses = addresses();
 
-    // Without changes to these files, each machine would create its own cluster. So `discod` refuses to start.
+    // `discod` must refuse to start until these files are edited, because each machine would otherwise create its own cluster.
     let mut careless = Machine::start(folder.path(), &addresses[0]);
     wait_until(
         SOON,

@@ -69,7 +69,7 @@ fn an_update_continues_after_disco_apply_has_ended() {
     let mut apply = project.spawn(&["apply", "--yes"]);
     let version = |project: &Project| project.status().map(|s| s["script"]["applied"].as_u64().unwrap_or(0)).unwrap_or(0);
     let before = version(&project);
-    wait_until(SOON, "the modules to be in force", || version(&project) > before, || project.tell());
+    wait_until(SOON, "the new cluster.js to take effect", || version(&project) > before, || project.tell());
     let _ = apply.kill();
     let _ = apply.wait();
     wait_until(SOON, "the update to end", || all_say(&project, "two"), || project.tell());

@@ -10,16 +10,17 @@ use common::{Project, image::archive, kill_together, rounds, wait_until};
 use std::{fs, process::Command, time::Duration};
 
 const SOON: Duration = Duration::from_secs(20);
-/// How long new connections to each service may fail, in seconds. The service `two` has two copies, and `one` has a single copy.
+/// For each service, the number of seconds during which new connections are allowed to fail. The service `two` has two copies, and `one`
+/// has a single copy.
 const PROMISED: [(&str, f64); 2] = [("two", 3.0), ("one", 15.0)];
 /// The number of seconds within which connections to an unresponsive node must be reset.
 const RESET_WITHIN: f64 = 16.0;
 /// The test multiplies the times in `PROMISED` by this factor, because a busy machine is slower. It also prints the measured times.
 const SLOWER: f64 = 4.0;
 
-/// The service `caller` calls the services `one` and `two` in a loop, and writes the time of each call to a file. It uses the machine's
-/// uptime, because busybox has no other precise clock. `caller` also keeps an idle connection to `one`, and records when this connection
-/// ends.
+/// The service `caller` calls the services `one` and `two` in a loop, and writes a timestamp for each call to a file. The timestamps are
+/// the machine's uptime, because busybox has no other precise clock. `caller` also keeps an idle connection to `one`, and records when this
+/// connection ends.
 const SERVICES: &str = r#"
   const server = { image: "app", stop: { signal: "SIGKILL" }, health: { grace: "100ms" }, place: { avoid: ["caller"] } };
   cluster.service("two", { ...server, replicas: 2 });
@@ -44,7 +45,7 @@ fn now() -> f64 {
     text.split(' ').next().and_then(|seconds| seconds.parse().ok()).expect("the file begins with a number")
 }
 
-/// The times at which the caller has reached the service.
+/// The timestamps of the caller's successful calls to the service.
 fn calls(project: &Project, service: &str) -> Vec<f64> {
     times(project.tasks("caller").pop().map_or(0, |task| task.pid), service)
 }
@@ -109,7 +110,7 @@ fn services_are_soon_back_after_their_node_was_killed() {
             println!("killed node: `{service}` was not reached for {longest:.2} s");
             assert!(longest < promised * SLOWER, "`{service}` was not reached for {longest} s");
         }
-        // The gaps between successful calls would also be short if every second connection still went to the dead node. So also check when
+        // The gaps between successful calls would also be short if every other connection still went to the dead node. So also check when
         // the last call failed.
         let last_failure = calls(&project, "two.failed").last().map_or(0.0, |last| (last - killed).max(0.0));
         println!("killed node: connections to `two` failed for {last_failure:.2} s");
@@ -142,7 +143,7 @@ fn a_silent_node_costs_no_new_connection(project: &Project) {
     );
     // The server itself ends an idle connection after 60 s.
     assert!(reset < 2.0 * RESET_WITHIN, "the idle connection ended only after {reset} s");
-    assert_eq!(failed, None, "no connection to `two` may fail (the value is in seconds after the cut)");
+    assert_eq!(failed, None, "a connection to `two` failed (the value is the time since the cut, in seconds)");
     drop(cable);
     project.wait_for_managers(3, SOON);
 }

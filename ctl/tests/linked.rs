@@ -1,4 +1,4 @@
-//! Tests links between services on real nodes. A link lets a service connect to another service by name. The nodes run containers, so the
+//! Tests service-to-service links on real nodes. A link lets a service connect to another service by name. The nodes run containers, so the
 //! test needs root.
 
 mod common;
@@ -26,11 +26,11 @@ fn declare(project: &Project, services: &str) {
     project.write("cluster.js", &format!("{init}\nexport function configure(cluster) {{ {services} }}\n"));
 }
 
-/// Writes an archive as `docker save` does, with busybox and a page.
+/// Writes an image archive in the format of `docker save`. The image contains only busybox.
 fn archive(folder: &Path) -> PathBuf {
     let tar = |from: &Path, to: &Path| {
         let packed = Command::new("tar").arg("-cf").arg(to).arg("-C").arg(from).arg(".").status();
-        assert!(packed.is_ok_and(|status| status.success()), "tar packs {}", from.display());
+        assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", from.display());
     };
     let (root, image) = (folder.join("root"), folder.join("image"));
     fs::create_dir_all(root.join("bin")).and_then(|()| fs::create_dir(&image)).expect("this test made the folder");
@@ -97,7 +97,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
         // busybox's wget crashes if it is linked statically with glibc.
         let get = |host: &str| text(&run(&format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {host} 5432")).stdout);
         wait_until(SOON, &format!("{caller} to reach db"), || get("db").ends_with("data\n"), || project.tell());
-        assert!(get("other.name").ends_with("data\n"), "a link must work under a name that differs from its service's");
+        assert!(get("other.name").ends_with("data\n"), "a link must work even if its name differs from the target service's name");
         assert!(get("127.0.0.1").ends_with("own\n"), "localhost must still reach the caller's own program");
         let mail = run(&format!("nc -w 5 mail {} </dev/null", external.port()));
         assert_eq!(text(&mail.stdout), "outside\n", "a link to an external address must work");

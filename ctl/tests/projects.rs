@@ -34,7 +34,7 @@ fn second(first: &Project) -> Project {
     project
 }
 
-/// Both projects use the same names for their service and their key.
+/// Returns a `configure()` that declares one service and one key. Their names are the same in every project.
 fn declares(whose: &str, round: u32) -> String {
     format!(
         "export function configure(cluster) {{
@@ -53,7 +53,7 @@ fn belongings(project: &Project) -> (Value, String) {
     (json(project, &["service", "ls", "--json"]), project.ok(&["kv", "get", "a/b"]))
 }
 
-/// Tests the certificate of a CI system: it may apply the project `ci`, and nothing else.
+/// Checks that a CI system's certificate allows applying the project `ci`, and nothing else.
 fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     let ci = Project::new();
     ci.write("cluster.js", &format!("export const project = 'ci';\n{}", declares("ci", 0)));

@@ -135,7 +135,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let status = project.status().expect("the cluster answers");
     let shown = status["public"]["addresses"][0]["address"].as_str().unwrap_or_default();
     let addresses: Vec<String> = ingresses.iter().map(|ingress| format!("http://{}", ingress.trim_end_matches(":80"))).collect();
-    assert!(addresses.iter().any(|address| address == shown), "`{shown}` is none of {addresses:?}");
+    assert!(addresses.iter().any(|address| address == shown), "`{shown}` is not one of {addresses:?}");
 
     let visitors = Visitors::start(&ingresses);
     visitors.wait_for_more();
@@ -197,7 +197,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     declare(&project, "replicas: 1");
     project.ok(&["apply", "--yes"]);
     let all = processes(project.path());
-    wait_until(SOON, "the processes for visitors to end", || !all.iter().any(|pid| is_running(*pid)), || project.tell());
+    wait_until(SOON, "the `discod ingress` processes to end", || !all.iter().any(|pid| is_running(*pid)), || project.tell());
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -207,7 +207,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     declare(&project, "replicas: 3, public: 'example.org'");
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "each node takes visitors", || ingresses(&project).len() == 3, || project.tell());
-    // The faults happen on one node. The visitors use the other two.
+    // Inject all faults on one node, while the visitors use the other two.
     let status = project.status().expect("the cluster answers");
     let named = |list: &serde_json::Value, key: &str| {
         list.as_array().and_then(|all| all.iter().find(|node| node[key] == "n3")).cloned().expect("the cluster has three nodes")

@@ -1,4 +1,4 @@
-//! Tests uploads to a real cluster: images, files beside cluster.js, and the data of volumes. The nodes run containers, so the tests need
+//! Tests uploading to a real cluster: images, files next to cluster.js, and volume data. The nodes run containers, so the tests need
 //! root.
 
 mod common;
@@ -81,7 +81,7 @@ fn a_pushed_image_runs_although_the_node_that_got_it_is_gone() {
     assert_eq!(project.tasks("web")[0].says().as_deref(), Some("one"), "tasks must keep their image until the next `disco apply`");
     project.ok(&["service", "update", "web"]);
     wait_for(&project, "web", 2, "two");
-    assert_eq!(project.disco(&["plan"]).status.code(), Some(0), "the update was the only change");
+    assert_eq!(project.disco(&["plan"]).status.code(), Some(0), "after the update, the plan must be empty");
     let again = project.disco(&["service", "update", "--all"]);
     assert!(again.status.success() && text(&again.stderr).contains("web: app is unchanged"), "{}", text(&again.stderr));
     project.ok(&["image", "push", "app", &folder.path().join("one/image.tar").display().to_string()]);
@@ -256,8 +256,8 @@ fn a_worker_gets_an_image_that_only_another_worker_has() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A fake `docker` command for `disco volume import`. Its volume `old` contains the files of a local folder. Reading its volume `broken`
-/// fails halfway.
+/// A fake `docker` command for `disco volume import`. It has two volumes: `old` contains the files of a local folder, and `broken` fails
+/// partway through being read.
 const DOCKER_VOLUMES: &str = r#"#!/bin/sh
 case "$1 $2" in
     "volume inspect") [ "$3" != missing ] || { echo "no such volume" >&2; exit 1; } ;;

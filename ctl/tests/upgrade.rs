@@ -35,7 +35,7 @@ fn cluster(program: &Path) -> Arc<Project> {
     Arc::new(project)
 }
 
-/// For each running instance, the digest of its program. Leaves out an instance that ends while this function runs.
+/// Returns the digest of each running instance's program. Omits any instance that exits during this call.
 fn programs(project: &Project) -> BTreeMap<String, String> {
     let digest = |pid: u32| Digest::of_file(Path::new(&format!("/proc/{pid}/exe"))).ok();
     project.running().into_iter().filter_map(|(instance, pid)| Some((instance, digest(pid)?.as_str().to_owned()))).collect()
@@ -59,8 +59,8 @@ fn all_run(project: &Project, program: &Path) {
     assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "three nodes must run {wanted}: {programs:?}");
 }
 
-/// Clients that write one value after the other. If a write fails, the client sends it to the next node with the same request id, until a
-/// node acknowledges it.
+/// Clients that write one value after the other. If a write fails, the client retries it on the next node, using the same request id, until
+/// some node acknowledges it.
 struct Writers {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<u64>>,
@@ -115,7 +115,7 @@ async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) 
                     [Code::Unavailable, Code::ResourceExhausted, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown]
                         .contains(&status.code())
                         && asked.elapsed() < READY * common::SLOWER,
-                    "write {sequence} of writer {writer} fails: {status}"
+                    "write {sequence} of writer {writer} failed: {status}"
                 ),
             }
             async_io::Timer::after(PAUSE).await;
@@ -158,7 +158,7 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     // Each runner switches to the new executable without starting a new process, so it stays the parent of its tasks.
     let all_renewed = |program: &Path| {
         let wanted = first_runners.iter().map(|(instance, (pid, _))| (instance.clone(), (*pid, digest(program)))).collect();
-        wait_until(READY, "the runners to have the program too", || runners(&project) == wanted, || project.tell());
+        wait_until(READY, "the runners to switch to the program too", || runners(&project) == wanted, || project.tell());
     };
     let writers = Writers::start(&project);
     println!("{}", text(&project.disco(&["upgrade", &newer.to_string_lossy()]).stderr));
@@ -177,7 +177,7 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     let (instance, pid) = project.running().into_iter().next().expect("three programs run");
     common::kill(pid);
     let is_back = || programs(&project).get(&instance) == Some(&digest(&newer)) && project.pid(&instance) != Some(pid);
-    wait_until(READY, "the killed node, with the new program", is_back, || project.tell());
+    wait_until(READY, "the killed node to restart with the new program", is_back, || project.tell());
     project.wait_for_managers(3, READY);
     project.ok(&["upgrade", "--finish", "--yes"]);
     let refused = project.disco(&["upgrade", "--back"]);
@@ -195,7 +195,7 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
         [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "different states")]
     {
         let program = variant(folder.path(), bad);
-        // Only a program that hangs uses up the whole time limit. Use a short limit in that case, to keep the test fast.
+        // The whole time limit is used up only if the program hangs. Use a short limit in that case, to keep the test fast.
         let within = if bad == "hangs" { "15s" } else { "5m" };
         let output = project.disco(&["upgrade", "--within", within, &program.to_string_lossy()]);
         let said = text(&output.stderr);
@@ -206,7 +206,7 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
         project.ok(&["kv", "set", "colour", bad]);
         assert_eq!(project.ok(&["kv", "get", "colour"]).trim_end(), bad);
     }
-    assert_eq!(states(&project).len(), 1, "the state of the faulty program must be gone");
+    assert_eq!(states(&project).len(), 1, "no manager may keep the state that the faulty program computed");
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -237,7 +237,7 @@ fn an_interrupted_upgrade_can_be_continued_or_undone() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// The digests of the managers' states at one index of the log, without duplicates.
+/// Waits until all managers have applied the same log entries. Returns the distinct digests of their states.
 fn states(project: &Project) -> Vec<u64> {
     let digests = || -> Option<Vec<u64>> {
         let members: Vec<v1::Member> = project.instances().iter().filter_map(|folder| member(folder)).collect();

@@ -171,7 +171,7 @@ impl Cluster {
                 .map_err(|source| file_error("copy", &bin_dir.join(name), source))?;
         }
         cluster.disco(&["init", "--provider", "local"])?;
-        // The cluster.js of `disco init` declares an example service. Replace it: each scenario declares its own services.
+        // The cluster.js that `disco init` writes declares an example service. Replace it: each scenario declares its own services.
         cluster.write_script("")?;
         Ok(cluster)
     }
@@ -250,7 +250,8 @@ impl Cluster {
 
     /// The cluster's current status, read linearizably.
     pub fn status(&self) -> Result<Status, ClusterError> {
-        // `disco status` also exits with an error if the cluster is unhealthy, so check whether it printed a status, not its exit code.
+        // `disco status` also exits with an error if the cluster is unhealthy, so ignore the exit code and check whether it printed a
+        // status.
         let args = ["status", "--json"];
         let output = self.output(&args)?;
         if output.stdout.is_empty() {
@@ -309,7 +310,7 @@ impl Cluster {
         self.status()?.leader_node().cloned().ok_or(ClusterError::Leaderless)
     }
 
-    /// All task processes of this cluster, even those that the cluster does not know.
+    /// All task processes of this cluster, even those that the cluster does not know about.
     pub fn task_processes(&self) -> Vec<u32> {
         tasks_of(&addresses(&self.dir()))
     }
@@ -348,7 +349,8 @@ impl Drop for Cluster {
 }
 
 /// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one block of pages (a folio),
-/// and the kernel maps a whole folio when a process touches any part of it. So larger writes would make a running process look larger.
+/// and the kernel maps a whole folio when a process touches any part of it. Larger writes would therefore make a running process look
+/// larger.
 pub(crate) fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut target = File::create_new(to)?;
     for block in fs::read(from)?.chunks(COPY_BYTES) {

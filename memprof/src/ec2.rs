@@ -21,7 +21,7 @@ use std::{
 
 /// The largest request body.
 const BODY_BYTES_MAX: usize = 1 << 20;
-/// The last octet of a launched machine's address is counted up from this number. The cluster's own nodes have lower numbers.
+/// The last octet of a launched machine's address is this number plus the machine's own number. The cluster's own nodes have lower numbers.
 const FIRST_HOST: usize = 200;
 
 /// The fake EC2 service. It answers requests until this process ends.
@@ -100,8 +100,8 @@ impl Ec2 {
     }
 }
 
-/// Starts a node from a folder that contains `discod` and `disco.toml`, and writes the node's `pid` file. The node gets credentials that
-/// this EC2 accepts.
+/// Starts a node from a folder that contains `discod` and `disco.toml`, and writes the node's `pid` file. The node gets dummy credentials
+/// for the fake EC2 service.
 ///
 /// # Errors
 /// The node does not start.
@@ -209,7 +209,7 @@ impl Machines {
 }
 
 impl Machine {
-    /// The configuration that the script in the user data would write, with this machine's folder as its disk.
+    /// The configuration that the script in the user data would write, adapted to use this machine's folder as its disk.
     fn config(&self, script: &str) -> String {
         let text = script.split_once("<<'END_OF_CONFIG'\n").and_then(|(_, rest)| rest.split_once("\nEND_OF_CONFIG\n"));
         let address = format!("{}:5080", self.ip);
@@ -241,7 +241,7 @@ impl Machine {
     }
 }
 
-/// The tags of the first resource type in the request.
+/// The tags that the request specifies for its first resource type.
 fn tags(form: &Form) -> BTreeMap<String, String> {
     let part = |number: usize, part: &str| form.get(&format!("TagSpecification.1.Tag.{number}.{part}")).cloned();
     (1..).map_while(|number| Some((part(number, "Key")?, part(number, "Value")?))).collect()

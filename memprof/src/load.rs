@@ -1,7 +1,7 @@
 //! Sends requests to a leader over mutual TLS. A [`Plan`] sets the number of connections, the requests per second and the share of writes.
 //!
-//! Requests are due at fixed times and spread evenly over the connections. A connection that is late sends its next request at once. So the
-//! load has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
+//! Requests are due at fixed times and spread evenly over the connections. A connection that falls behind schedule sends its next request
+//! at once. The load therefore has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
 
 use proto::{
     Channel, ChannelLimits, Spawner,
@@ -39,7 +39,7 @@ pub struct Identity {
 
 /// The requests to send.
 pub struct Plan {
-    /// Connections, each with its own TLS session.
+    /// The number of connections, each with its own TLS session.
     pub connections: u32,
     /// Requests per second, over all connections together.
     pub requests_per_second: u32,
@@ -106,7 +106,7 @@ pub enum LoadError {
 /// Sends the planned requests to `address` and returns after the last answer.
 ///
 /// # Errors
-/// The certificate or key cannot be used. Refused requests are in the report instead.
+/// The certificate or key cannot be used. A refused request is not an error here: it is counted in the report.
 pub fn run(address: &str, identity: &Identity, plan: &Plan) -> Result<Report, LoadError> {
     let tls = tls(identity)?;
     let executor = Arc::new(smol::Executor::new());

@@ -33,7 +33,7 @@ memprof: measures how much memory Disco takes
   memprof scenarios
       Prints the names of the default scenarios.
   memprof starts --bin-dir DIR [--image FILE] [--count N]
-      Starts a task N times (20) on an idle cluster, and prints the median, 90th percentile and maximum of the time from
+      Starts a task N times (default: 20) on an idle cluster, and prints the median, 90th percentile and maximum of the time from
       the request until the task runs. With --image, the task is a container of the image in this archive.
   memprof puts HOST:PORT [--admin DIR]
       Measures write throughput with 32 clients for ten seconds. Prints three numbers: writes per second, median latency
@@ -44,7 +44,7 @@ memprof: measures how much memory Disco takes
       the number of bytes. `call` opens connections for three seconds and prints their number. `hold` opens 500 connections,
       prints `ready` and waits until standard input is closed. `scripts/bench links` uses this.
   memprof trend FILE [--svg FILE]
-      Draws the recorded measurements: in the terminal, and as a picture.
+      Draws the recorded measurements in the terminal. With --svg, also writes them to a file as a picture.
   memprof touch BYTES
       Allocates BYTES of memory, prints `ready` and waits until standard input is closed. The tests of memprof use this.
 ";
@@ -203,7 +203,7 @@ fn streams(action: &str, address: &str) -> Result<bool, Box<dyn Error>> {
     Ok(true)
 }
 
-/// Returns whether no scenario failed and all processes stayed within their budgets.
+/// Returns `true` if every scenario succeeded and all processes stayed within their budgets.
 fn run(options: &Options) -> Result<bool, Box<dyn Error>> {
     let budgets = Budgets::shipped();
     let (mut passed, mut failed) = (0, 0);

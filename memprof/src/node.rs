@@ -25,7 +25,7 @@ pub(crate) struct Node {
     searched: Option<Instant>,
 }
 
-/// How often to search by program. Each search looks at every process of the machine.
+/// How often to search for processes that run the same executable. Each search looks at every process of the machine.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Node {
@@ -56,7 +56,8 @@ impl Node {
     }
 }
 
-/// Other processes that run the same program as `root`. Each node has its own copy of the program, so they belong to the same node.
+/// Other processes that run the same program as `root`. Each node has its own copy of the program, so these processes belong to the same
+/// node as `root`.
 fn same_program(root: u32) -> Vec<u32> {
     // Search only if `root` is a daemon: no other program leaves processes behind.
     let Some(program) = Program::of(root).filter(|program| program.path.ends_with(DAEMON)) else { return Vec::new() };
@@ -65,7 +66,7 @@ fn same_program(root: u32) -> Vec<u32> {
     pids.filter(|pid| *pid != root && is_part(*pid) && Program::of(*pid).is_some_and(|other| other.is_same(&program))).collect()
 }
 
-/// The program of a process.
+/// The executable that a process runs.
 struct Program {
     file: (u64, u64),
     path: PathBuf,
@@ -120,8 +121,8 @@ fn helpers(root: u32) -> Vec<u32> {
 enum Children {
     /// The kernel lists them for each thread (CONFIG_PROC_CHILDREN, which Debian's kernel has).
     Listed,
-    /// All processes of the machine, grouped by parent. This is the fallback for kernels that do not list children. This costs much more
-    /// time for each sample.
+    /// All processes of the machine, grouped by parent. This is the fallback for kernels that do not list children. It makes each sample
+    /// much slower.
     Found(BTreeMap<u32, Vec<u32>>),
 }
 
@@ -154,8 +155,8 @@ impl Children {
     }
 }
 
-/// Whether the process runs a different `discod` file from the root's. Such a process is a new instance that this node is starting. It has
-/// no session of its own yet, but is measured by its own sampler.
+/// Whether the process runs a different `discod` file than the root does. Such a process is a new instance that this node is starting. It
+/// has no session of its own yet, but is measured by its own sampler.
 fn is_other_node(root: u32, pid: u32) -> bool {
     let program = |pid: u32| fs::read_link(format!("/proc/{pid}/exe")).ok();
     program(pid).is_some_and(|exe| exe.ends_with(DAEMON) && Some(&exe) != program(root).as_ref())
@@ -171,7 +172,7 @@ pub(crate) fn is_executor(pid: u32) -> bool {
 pub(crate) struct Stat {
     parent: u32,
     session: u32,
-    /// The process has begun to end, and releases its threads and memory.
+    /// The process has begun to end, and is releasing its threads and memory.
     pub(crate) ending: bool,
 }
 
@@ -228,7 +229,7 @@ mod tests {
     fn a_runner_that_outlives_its_daemon_belongs_to_the_node() {
         let folders = [(); 2].map(|()| tempfile::tempdir().expect("a temporary folder"));
         let programs = folders.each_ref().map(|folder| folder.path().join(DAEMON));
-        // The `sleep` that a shell would run.
+        // Find the `sleep` program that a shell would run.
         let sleep = Command::new("sh").args(["-c", "command -v sleep"]).output().expect("there is a shell");
         // Copy the program with `cp`, and not in this process. Linux refuses to execute a file that is open for writing (ETXTBSY,
         // execve(2)), and a child that another test forks could inherit our open file.

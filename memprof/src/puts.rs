@@ -27,7 +27,7 @@ const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Writes to the Disco node at `address` until `lasting` has elapsed.
 ///
 /// # Errors
-/// The certificate or key cannot be used. Refused writes are in the report.
+/// The certificate or key cannot be used. A refused write is not an error here: it is counted in the report.
 pub fn disco(address: &str, identity: &Identity, lasting: Duration) -> Result<Report, LoadError> {
     let tls = load::tls(identity)?;
     let executor = Arc::new(smol::Executor::new());
@@ -110,7 +110,7 @@ fn connect(address: &str) -> io::Result<BufReader<TcpStream>> {
     Ok(BufReader::new(stream))
 }
 
-/// Sends one request on a connection that stays open (RFC 9112). The answer states its length.
+/// Sends one request on a connection that stays open (RFC 9112). The answer must have a Content-Length header.
 fn put(stream: &mut BufReader<TcpStream>, host: &str, body: &str) -> io::Result<()> {
     let request = format!("POST /v3/kv/put HTTP/1.1\r\nHost: {host}\r\nContent-Length: {}\r\n\r\n{body}", body.len());
     stream.get_mut().write_all(request.as_bytes())?;

@@ -1,10 +1,10 @@
 //! Measures the memory and CPU time of a node as the kernel counts them.
 //!
-//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. So VmRSS is inexact, and too high for a
-//! daemon whose script executor runs the same program. This module reads `/proc/PID/smaps_rollup` instead, for which the kernel walks the
-//! page tables. That file reports the PSS (proportional set size), in which each process gets only its share of a shared page. So the sum
-//! of PSS over a process tree is the memory that the tree really takes. That sum is the *footprint*. No privileges are needed: users may
-//! read these files for their own processes.
+//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. VmRSS is therefore inexact, and the sum is
+//! too high when a daemon and its script executor run the same program. This module reads `/proc/PID/smaps_rollup` instead, which the
+//! kernel produces by walking the page tables. That file reports the PSS (proportional set size), in which each process gets only its share
+//! of a shared page. So the sum of PSS over a process tree is the memory that the tree really takes. That sum is the *footprint*. No
+//! privileges are needed: users may read these files for their own processes.
 
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
@@ -18,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time between two samples. The samples miss peaks that are shorter than this, so the budgets for peaks depend on this value.
+/// The time between two samples. Sampling can miss peaks that are shorter than this, so the budgets for peaks depend on this value.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process at one moment. Sizes are in bytes.
@@ -28,7 +28,7 @@ pub struct Process {
     pub pss: u64,
     /// All pages that it maps.
     pub rss: u64,
-    /// Pages that belong to no file.
+    /// Its anonymous pages, which are not backed by a file.
     pub anonymous: u64,
     /// Its largest resident set so far.
     pub high_water: u64,
@@ -81,8 +81,8 @@ fn cpu_time(pid: u32) -> io::Result<Duration> {
 
 /// Resets a process's VmHWM, so that the kernel measures the peak from now on (proc(5), clear_refs).
 pub fn forget_peak(pid: u32) {
-    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process started. That can only make the check
-    // stricter.
+    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process started. That value is never lower, so the
+    // check can only become stricter.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
@@ -154,13 +154,13 @@ pub struct Measured {
     pub footprint_median: u64,
     /// Footprint of the last sample, in bytes.
     pub footprint_last: u64,
-    /// How much anonymous memory grew because of repeated work, in bytes; 0 if no work was repeated.
+    /// The growth of anonymous memory caused by repeated work, in bytes; 0 if no work was repeated.
     pub growth: u64,
     /// Largest resident set of the root, in bytes.
     pub rss: u64,
     /// Largest sum of anonymous pages, in bytes.
     pub anonymous: u64,
-    /// Median of these sums, in bytes. This figure varies least, so it shows even a small leak.
+    /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small leak.
     pub anonymous_median: u64,
     /// VmHWM of the root, in bytes: its peak since it started, including peaks between two samples.
     pub peak: u64,
@@ -208,7 +208,7 @@ fn median(samples: &[Sample], of: fn(&Sample) -> u64) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Samples one process tree on its own thread, until it is stopped or the tree is gone.
+/// Samples one process tree from a background thread, until the sampler is stopped or the tree is gone.
 pub struct Sampler {
     pid: u32,
     shared: Arc<Shared>,
@@ -263,7 +263,7 @@ impl Sampler {
         }
     }
 
-    /// Stops and returns all samples.
+    /// Stops sampling, and returns all samples.
     pub fn finish(mut self) -> Vec<Sample> {
         self.stop();
         std::mem::take(&mut *self.shared.samples.lock().expect("the sampling thread does not panic"))

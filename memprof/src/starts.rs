@@ -1,8 +1,8 @@
 //! Measures how long an idle cluster takes to start a task: from the request until the task's program runs.
 //!
-//! The request is sent over a connection that is already open, and the task's program prints the time at which it began. So the result
-//! includes every step in between: three nodes replicate the write, the leader plans the task and sends it to a node, and that node records
-//! the task on disk, forks and executes the program.
+//! The request is sent over a connection that is already open, and the task's program prints the time at which it began. The result
+//! therefore includes every step in between: three nodes replicate the write, the leader plans the task and sends it to a node, and that
+//! node records the task on disk, forks and executes the program.
 
 use crate::{
     cluster::{Cluster, ClusterError},
@@ -102,13 +102,13 @@ fn stamps(cluster: &Cluster) -> Vec<Duration> {
     inside(cluster, "data/logs").into_iter().filter_map(stamp).collect()
 }
 
-/// The folders of the tasks that the nodes know.
+/// The folders of the tasks that the nodes have recorded on disk.
 fn recorded(cluster: &Cluster) -> Vec<PathBuf> {
     let is_number = |path: &PathBuf| path.file_name().is_some_and(|name| name.to_string_lossy().parse::<u64>().is_ok());
     inside(cluster, "data/tasks").into_iter().filter(is_number).collect()
 }
 
-/// Lists the entries of the subfolder `folder` in every instance's folder.
+/// Lists the entries of `folder`, a path relative to an instance's folder, for all instances.
 fn inside(cluster: &Cluster, folder: &str) -> Vec<PathBuf> {
     let entries = |path: PathBuf| fs::read_dir(path).into_iter().flatten().flatten().map(|entry| entry.path());
     entries(cluster.dir().join(".disco/instances")).flat_map(|instance| entries(instance.join(folder))).collect()

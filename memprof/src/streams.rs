@@ -11,7 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Connections that a client uses at the same time.
+/// The number of connections that a client uses at the same time.
 const CLIENTS: usize = 4;
 const PIECE: usize = 256 * 1024;
 /// The first byte of a connection says what the server does: with `COUNT` it counts the bytes that it receives, and with `ECHO` it sends
@@ -76,7 +76,7 @@ pub fn flood(address: &str, lasting: Duration) -> io::Result<u64> {
     })
 }
 
-/// Opens one connection after the other, with a small request on each. Returns their number.
+/// Opens one connection after the other, with a small request on each. Returns the number of connections.
 ///
 /// # Errors
 /// A connection is refused or broken.
@@ -95,7 +95,7 @@ pub fn call(address: &str, lasting: Duration) -> io::Result<u64> {
     })
 }
 
-/// Opens this many connections that then stay silent.
+/// Opens `count` connections and leaves them idle.
 ///
 /// # Errors
 /// A connection is refused or broken.

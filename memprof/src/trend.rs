@@ -40,7 +40,7 @@ pub struct Figures {
 }
 
 impl Run {
-    /// Keeps the largest value of each figure among all nodes, for each state.
+    /// For each state, keeps the largest value of each figure among all nodes.
     pub fn of(build: &str, outcomes: &[Outcome]) -> Run {
         let mut phases: BTreeMap<String, Figures> = BTreeMap::new();
         for Outcome { phase, measured, .. } in outcomes {
@@ -74,7 +74,7 @@ fn round(number: f64) -> f64 {
 /// Reads runs from a file's text, oldest first.
 ///
 /// # Errors
-/// A line is not a run.
+/// A line cannot be parsed as a [`Run`].
 pub fn parse(text: &str) -> Result<Vec<Run>, serde_json::Error> {
     text.lines().filter(|line| !line.trim().is_empty()).map(serde_json::from_str).collect()
 }

@@ -10,12 +10,12 @@ use std::{collections::BTreeMap, fmt};
 
 /// The highest budget allowed for a lasting state of a node, such as `idle-leader`, in bytes.
 const STATE_MAX: u64 = 10_000_000;
-/// The highest budget of a peak, in bytes.
+/// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The name and the highest budget of the only peak that may exceed `PEAK_MAX`. The process that copies a volume needs more, because it
-/// keeps the index of the repository in memory.
+/// The only peak that may exceed `PEAK_MAX`: its name, and the highest budget allowed for it. The process that copies a volume needs more,
+/// because it keeps the index of the repository in memory.
 const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
-/// How much anonymous memory may grow because of repeated work, in bytes. More growth than this is treated as a leak.
+/// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
 /// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
 /// lowering the budget.
@@ -26,8 +26,8 @@ const LOOSE: u64 = 2_000_000;
 pub struct Budget {
     /// The most that the node's processes may take together, in bytes.
     pub footprint_max: u64,
-    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because it also covers the time between
-    /// samples.
+    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because that figure also covers the time
+    /// between samples.
     pub is_peak: bool,
 }
 
@@ -77,7 +77,7 @@ impl Budget {
     }
 }
 
-/// Formats bytes as megabytes, with three decimal places so that different numbers look different.
+/// Formats bytes as megabytes, with three decimal places so that small differences remain visible.
 pub fn megabytes(bytes: u64) -> String {
     format!("{:.3} MB", bytes as f64 / 1e6)
 }
@@ -124,7 +124,8 @@ impl Budgets {
     /// Reads the text of a budget file.
     ///
     /// # Errors
-    /// The text has unknown fields or wrong types (the error names them and their line), or budgets above the promised maximum.
+    /// The text has an unknown field, a value of the wrong type, or a budget above the promised maximum. In the first two cases, the error
+    /// says what is wrong and on which line.
     pub fn parse(text: &str) -> Result<Budgets, BudgetError> {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {

@@ -1,7 +1,7 @@
 //! Measures every real process that a test starts.
 //!
-//! Programs that are built for tests are large, so the limit is high, and a [`Watch`] finds only leaks. It also prints one line of
-//! measurements, which a developer can compare with the line from an earlier run.
+//! Programs that are built for tests are large, so the memory limit is high, and a [`Watch`] detects only leaks. A watch also prints one
+//! line of measurements, which a developer can compare with the line from an earlier run.
 
 use crate::{
     sampler::{self, INTERVAL, Measured, Sampler},
@@ -18,8 +18,8 @@ use std::{
 /// The budget of a node that was built for tests, without optimization and with debug information. A node exceeds it only if it leaks.
 const BUDGET: Budget = Budget { footprint_max: 96_000_000, is_peak: false };
 
-/// Samples processes until it is dropped. Then it prints a summary line. If a node exceeded its memory limit and the test has not failed
-/// yet, it also panics.
+/// Samples processes in the background. When dropped, it prints a summary line. If a node exceeded its memory limit and the test has not
+/// failed yet, it also panics.
 pub struct Watch {
     name: String,
     stop: Option<mpsc::Sender<()>>,
@@ -43,8 +43,8 @@ impl Watch {
         Watch::start(name, Subject::Project(dir.to_owned()))
     }
 
-    /// Ends the watch, prints its line, and returns the limits that were exceeded. Processes that ended before their first sample do not
-    /// count.
+    /// Ends the watch, prints its summary line, and returns the limits that were exceeded. Processes that ended before their first sample
+    /// do not count.
     pub fn finish(mut self) -> Vec<Breach> {
         self.end()
     }
@@ -85,10 +85,10 @@ impl Drop for Watch {
     }
 }
 
-/// Runs `work` while each instance of a project folder is sampled, including instances that `work` starts. Returns the result of `work`,
-/// and the name, process id and measurements of each instance.
+/// Runs `work`, and meanwhile samples each instance of a project folder, including instances that `work` starts. Returns the result of
+/// `work`, and the name, process id and measurements of each instance.
 ///
-/// For a process that ran before this call, `peak` is the peak since the call.
+/// For a process that was already running, `peak` covers only the time since this function was called.
 pub(crate) fn during<T>(project: &Path, work: impl FnOnce() -> T) -> (T, Vec<(String, u32, Measured)>) {
     for (_, pid) in instances(project) {
         sampler::forget_peak(pid);
@@ -128,7 +128,7 @@ pub fn addresses(project: &Path) -> Vec<String> {
     fs::read_dir(project.join(".disco/instances")).into_iter().flatten().flatten().filter_map(address_of).collect()
 }
 
-/// The processes of the tasks on these nodes, found by a variable in their environment. This also finds tasks that no node knows any more.
+/// The processes of the tasks on these nodes, found by a variable in their environment. This also finds tasks that no node tracks any more.
 pub fn tasks_of(addresses: &[String]) -> Vec<u32> {
     let marks: Vec<Vec<u8>> = addresses.iter().map(|a| format!("DISCO_ADDRESS={a}").into_bytes()).collect();
     let is_one = |pid: &u32| {

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-/// A process that runs `memprof touch BYTES`. It ends with the test.
+/// A process that runs `memprof touch BYTES`. It is killed when the test ends.
 struct Program(Child);
 
 impl Program {

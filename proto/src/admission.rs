@@ -15,7 +15,7 @@ use crate::{
     source::Source,
 };
 
-/// While memory is short, the number of places is divided by this number, at all stages except `Stage::Known`.
+/// While memory is short, the number of places at each stage except `Stage::Known` is divided by this constant.
 const SHORT_SHARE: usize = 4;
 
 pub(crate) struct Admission {
@@ -53,7 +53,8 @@ impl Admission {
     pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
-        // A TLS handshake takes memory too. So while memory is short, refuse new connections once the places for known callers are full.
+        // A TLS handshake takes memory too. While memory is short, therefore, refuse new connections once all places for known callers are
+        // taken.
         if is_short && table.count(Stage::Known) >= capacity.known {
             return None;
         }
@@ -107,7 +108,7 @@ impl Place {
         self.advance(if caller.is_some() { Stage::Known } else { Stage::Unknown }, caller)
     }
 
-    /// A handle with which the server can say whether it knows the caller.
+    /// Returns a handle that lets a service report whether it knows the caller.
     pub(crate) fn caller_status(self: &Arc<Place>) -> CallerStatusHandle {
         CallerStatusHandle(Arc::downgrade(self))
     }
@@ -141,7 +142,7 @@ impl Place {
 pub struct CallerStatusHandle(Weak<Place>);
 
 impl CallerStatusHandle {
-    /// Sets whether the server knows the caller. Unknown callers cannot take the place of a known one.
+    /// Marks the caller as known or unknown. Unknown callers cannot take the place of a known one.
     pub fn set(&self, known: bool) {
         let Some(place) = self.0.upgrade() else { return };
         match known {
@@ -153,7 +154,7 @@ impl CallerStatusHandle {
     }
 }
 
-/// A request that counts as open until its whole reply has been sent, even if the reply is a stream, or until the caller is gone.
+/// An open request. A request counts as open until its whole reply (which may be a stream) has been sent, or until the caller is gone.
 pub(crate) struct OpenRequest(Arc<Place>);
 
 impl Drop for OpenRequest {

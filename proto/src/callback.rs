@@ -1,9 +1,9 @@
 //! Connections to a node that cannot accept incoming connections, for example because it is behind a router.
 //!
-//! The client asks that node to call back. It sends this request, with a random id, over a stream that the node opened earlier. The node
-//! then connects to the client's port, and sends `CALLBACK_GREETING` and the id. After that, the two sides swap roles: the client begins
-//! the TLS handshake, and the node serves the connection as if it had accepted it. The id is only used to find the waiting client. It is
-//! not a credential, because TLS authenticates both sides.
+//! The client asks that node to call back. The request carries a random id, and is sent over a stream that the node opened earlier. The
+//! node then connects to the client's port, and sends `CALLBACK_GREETING` and the id. After that, the two sides swap roles: the client
+//! begins the TLS handshake, and the node serves the connection as if it had accepted it. The id is used only to find the waiting client.
+//! It is not a credential, because TLS authenticates both sides.
 
 use std::{
     collections::BTreeMap,
@@ -24,15 +24,15 @@ pub(crate) const CALLBACK_GREETING: u8 = b'C';
 /// A random number that identifies one callback request.
 pub type CallbackId = [u8; 16];
 
-/// The state of one port's callbacks: the callbacks that this process has requested, and the callbacks that it answers. Clones share this
-/// state.
+/// The state of one port's callbacks: the callbacks that this process has requested, and those that it makes for other nodes. Clones share
+/// this state.
 #[derive(Clone)]
 pub struct Callbacks(Arc<Shared>);
 
 struct Shared {
     /// The callbacks that this process has requested and still waits for, by id.
     expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
-    /// Connections that this process has opened to call back. They wait here until its server serves them.
+    /// Connections that this process has opened to call back. They wait here until this process's server picks them up.
     made: (Sender<Async<TcpStream>>, Receiver<Async<TcpStream>>),
 }
 
@@ -65,7 +65,7 @@ impl Callbacks {
         self.0.made.1.recv().await.expect("this value has the sender")
     }
 
-    /// Sends `id` to `requests`, and waits for the connection. The caller must set a timeout.
+    /// Sends `id` to `requests`, and waits for the other node to call back. This function has no timeout, so the caller must apply one.
     pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, String> {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
@@ -75,7 +75,7 @@ impl Callbacks {
         Ok(socket.recv().await.map_err(|_| gone)?)
     }
 
-    /// Passes an accepted connection that begins with `CALLBACK_GREETING` to the channel that waits for it.
+    /// Takes an accepted connection that begins with `CALLBACK_GREETING`, and passes it to the channel that is waiting for it.
     pub(crate) async fn accept(&self, mut socket: Async<TcpStream>) -> io::Result<()> {
         let mut greeting = [0; 1 + size_of::<CallbackId>()];
         socket.read_exact(&mut greeting).await?;

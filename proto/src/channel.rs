@@ -1,4 +1,5 @@
-//! The client side: one connection to one address. The first call opens the connection. If it breaks, the next call opens a new one.
+//! The client side: one connection to one address. The first call opens the connection. If the connection breaks, the next call opens a new
+//! one.
 //!
 //! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts a connection
 //! attempt, and later calls wait for it. If the attempt fails, all waiting calls fail. An error names the address and the cause.
@@ -37,7 +38,8 @@ use crate::{
 
 const WINDOW_BYTES: u32 = 64 * 1024;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// How long a failed call waits for its connection to end. The connection's error describes the cause better than the call's does.
+/// How long a failed call waits to see whether its connection ends too. If so, the connection's error describes the cause better than the
+/// call's own error.
 const CAUSE_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits of one channel.
@@ -67,7 +69,8 @@ impl Default for ChannelLimits {
     }
 }
 
-/// A connection to one address. Clones are cheap and share the connection. It closes when the last clone is dropped and no call is open.
+/// A connection to one address. Clones are cheap and share the connection. The connection closes once the last clone has been dropped and
+/// no call is open.
 #[derive(Clone)]
 pub struct Channel {
     shared: Arc<Shared>,
@@ -86,7 +89,7 @@ struct Shared {
 
 enum Target {
     Tcp(Arc<ClientConfig>),
-    /// Sending an id through the `Sender` asks the other node to open the connection.
+    /// Sending an id through the `Sender` asks the other node to call back, that is, to open the connection.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
@@ -118,8 +121,8 @@ impl Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
     }
 
-    /// A channel to a node that cannot accept connections at `address`. Ids sent to `requests` reach that node, which answers with
-    /// [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
+    /// A channel to a node that cannot accept connections at `address`. Each callback id sent to `requests` must be delivered to that node,
+    /// which then runs [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
     pub fn by_callback(
         spawner: Spawner,
         address: String,
@@ -159,7 +162,7 @@ impl Channel {
     }
 
     /// Returns the value that identifies this TLS connection, and connects first if necessary. A signature that covers this value is valid
-    /// until the connection breaks.
+    /// only on this connection.
     ///
     /// # Errors
     /// The address cannot be reached, or the channel uses a Unix domain socket.
@@ -351,7 +354,7 @@ impl Connection {
     }
 }
 
-/// The error of a call. If the connection is still open, only this call failed.
+/// Builds the error for a failed call. The message says whether the connection was lost or only this call failed.
 fn call_failed(address: &str, end: &ConnectionEnd, why: &str) -> Status {
     match end.cause.get() {
         Some(_) => Status::unavailable(format!("lost the connection to {address}: {why}")),
@@ -373,7 +376,7 @@ impl Deadline {
 /// Parses `grpc-timeout`: at most 8 digits and a unit, as gRPC over HTTP/2 defines it.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let amount: u64 = digits.parse().ok()?;
+    let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
     Some(match unit {
         "H" => Duration::from_secs(amount * 3600),
         "M" => Duration::from_secs(amount * 60),

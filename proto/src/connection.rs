@@ -26,7 +26,8 @@ use crate::{
 
 /// Limits on the memory that HTTP/2 may use for one connection.
 struct Http2Limits {
-    /// The flow-control window of each stream and of the connection: how many bytes the peer may send ahead of what this process has read.
+    /// The flow-control window of each stream and of the connection: the most bytes that the peer may have sent but this process has not
+    /// yet read.
     window_bytes: u32,
     send_buffer_bytes: usize,
     header_bytes_max: u32,
@@ -100,7 +101,7 @@ where
     }
 }
 
-/// Whether the caller has neither a certificate nor a local user (`control.sock`).
+/// Whether the caller has no certificate and is not a local user (on `control.sock`).
 fn is_anonymous(caller: &Caller) -> bool {
     caller.certificate.is_none() && caller.uid.is_none()
 }

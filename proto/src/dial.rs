@@ -6,8 +6,8 @@ use smol::Async;
 
 use crate::explain::explain;
 
-/// Tries each address of the host. The error is a human-readable message that says why the last attempt failed. The caller must set a
-/// timeout.
+/// Tries each address of the host. The error is a human-readable message that says why the last attempt failed. This function has no
+/// timeout, so the caller must apply one.
 pub(crate) async fn dial(address: &str) -> Result<Async<TcpStream>, String> {
     let mut why = "no such host".to_owned();
     for address in resolve(address).await? {

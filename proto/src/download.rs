@@ -1,7 +1,8 @@
 //! Sends a file as an ordinary HTTP response, for callers that do not speak gRPC.
 //!
-//! A new machine fetches `discod` with `curl`, because it has no program yet that speaks gRPC. The response has a Content-Length header, so
-//! that `curl` notices if the connection breaks too early. The file is streamed in chunks, so a large file is never fully in memory.
+//! A new machine fetches `discod` with `curl`, because it has no gRPC client yet. The response has a Content-Length header, so
+//! that `curl` notices if the connection breaks before the file is complete. The file is streamed in chunks, so a large file is never fully
+//! in memory.
 
 use std::{
     pin::Pin,

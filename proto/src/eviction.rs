@@ -15,18 +15,18 @@ use crate::source::Source;
 /// A connection is protected from eviction for this long after its handshake begins. If the caller is unknown, the protection starts again
 /// when the handshake ends.
 const NEW_FOR: Duration = Duration::from_secs(1);
-/// A member or an administrator without an open request counts as idle after this long.
+/// The connection of a member or an administrator counts as idle after this long without an open request.
 const IDLE: Duration = Duration::from_secs(5);
 /// The maximum number of remembered sources. A source is remembered when a member or an administrator connects from it.
 const REMEMBERED_SOURCES_MAX: usize = 96;
-/// Subtracted from the load of a remembered source, so that its connections are preferred. This lets members
-/// reconnect even if unknown callers fill the port from many different sources.
+/// Subtracted from the load of a remembered source, so that its connections are evicted later than others. This lets members
+/// reconnect even if unknown callers from many different sources fill the port.
 const REMEMBERED_SOURCE_CREDIT: i32 = 4;
 
 /// The stages of a connection, in order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Stage {
-    /// The server waits for the whole ClientHello.
+    /// The server is waiting for the whole ClientHello.
     AwaitingClientHello,
     /// The whole ClientHello has arrived, but the TLS handshake is not finished.
     Handshake,

@@ -1,7 +1,7 @@
 //! Turns a connection error into a short, human-readable text.
 //!
 //! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. The innermost
-//! error is the cause, so the text contains only that error.
+//! error is the cause, so this module reports only that one.
 
 use std::{error::Error, io};
 
@@ -19,7 +19,7 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
             return explain_tls(tls);
         }
-        // When a peer is killed, it sends no close_notify, and rustls reports that with a long message. Use only the error's kind.
+        // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a long message. Use only the error's kind.
         if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
             return explain_io(io);
         }

@@ -1,8 +1,8 @@
 //! The server's side of a TLS handshake, with limits on the memory that an unknown client can use.
 //!
-//! The first byte of a connection must begin a TLS record, or be `LINK_GREETING` or `CALLBACK_GREETING`. So if a client sends plain HTTP or
-//! random bytes, the server closes the connection before it allocates anything for TLS. The expensive part of the handshake begins only
-//! when the whole ClientHello has arrived, and only if the connection gets one of the limited slots (places) for handshakes.
+//! The first byte of a connection must be the start of a TLS record, or else `LINK_GREETING` or `CALLBACK_GREETING`. If a client sends
+//! plain HTTP or random bytes, the server closes the connection before it allocates anything for TLS. The expensive part of the handshake
+//! begins only when the whole ClientHello has arrived, and only if the connection gets one of the limited slots (places) for handshakes.
 
 use std::{
     io,
@@ -22,8 +22,8 @@ use crate::{admission::Place, callback::CALLBACK_GREETING};
 
 /// RFC 8446, 5.1: content type of the record that begins a handshake.
 const TLS_HANDSHAKE: u8 = 22;
-/// The first byte of a connection that carries links between services. A TLS handshake follows this byte, but the daemon passes the
-/// connection to another process, which serves it. No TLS record begins with this byte.
+/// The first byte of a connection that carries links between services. A TLS handshake follows this byte, but the daemon does not perform
+/// it: it passes the connection to another process. No TLS record begins with this byte.
 pub const LINK_GREETING: u8 = b'L';
 /// How much a client may send during its handshake. A ClientHello takes 230 bytes, or 2 KiB with post-quantum keys; the
 /// certificate and signature of a node or an administrator take 1 KiB.

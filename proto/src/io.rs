@@ -2,8 +2,9 @@
 //!
 //! For a read, hyper passes a buffer that may be uninitialised, but `futures::AsyncRead` needs an initialised buffer.
 //! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. This adapter reads into an
-//! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. One such buffer per connection would take memory
-//! for as long as the connection lives. But the buffer is needed only during a poll, so all connections of a thread share one buffer.
+//! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. A separate buffer for each connection would take
+//! memory for as long as the connection lives. Since the buffer is needed only during a poll, all connections on a thread share a single
+//! one.
 
 use std::{
     cell::Cell,
@@ -51,7 +52,7 @@ pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
     take: impl FnOnce(&[u8]),
 ) -> Poll<io::Result<usize>> {
     // Move the buffer out of the cell instead of borrowing it. The stream's `poll_read` may call this function again, and a second borrow
-    // would panic. This way, the inner call just gets a new buffer.
+    // would panic. With the buffer moved out, the inner call just gets a new buffer.
     let mut scratch = SCRATCH.take();
     scratch.resize(SCRATCH_BYTES, 0);
     let read = Pin::new(stream).poll_read(cx, &mut scratch[..wanted.min(SCRATCH_BYTES)]);

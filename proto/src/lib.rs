@@ -46,7 +46,7 @@ pub mod v1 {
     tonic::include_proto!("disco.v1");
 }
 
-/// Generated from `proto/health.proto`. Only `disco metrics` serves it.
+/// Generated from `proto/health.proto`. Only `disco metrics` serves this health service.
 #[allow(missing_docs, clippy::all)]
 pub mod health {
     tonic::include_proto!("grpc.health.v1");

@@ -15,11 +15,12 @@ pub struct ServerLimits {
     pub handshakes_max: usize,
     /// The maximum number of connections from unknown callers, counted after the handshake.
     pub unknown_callers_max: usize,
-    /// Tells which callers the server knows.
+    /// Decides whether a caller is known.
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
-    /// Requests and answers callbacks. A callback is the way to reach a node that cannot accept incoming connections.
+    /// Used to request callbacks and to answer such requests. A callback is the way to reach a node that cannot accept incoming
+    /// connections.
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
@@ -32,7 +33,7 @@ pub struct ServerLimits {
     pub first_request_timeout: Duration,
     /// Like `first_request_timeout`, for known callers that have sent a request.
     pub idle_timeout: Duration,
-    /// A request that does not stream is answered within this time, if necessary with DEADLINE_EXCEEDED.
+    /// The time limit for a non-streaming request. When it passes, the server answers with DEADLINE_EXCEEDED.
     pub request_timeout: Duration,
     /// Like `request_timeout`, for requests that may take minutes, for example because they run a script.
     pub script_timeout: Duration,
@@ -66,8 +67,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes over a connection that carries links between services instead of requests. The byte `LINK_GREETING` has not been read from the
-/// socket yet.
+/// Takes over a connection that carries links (traffic between services) rather than requests. The byte `LINK_GREETING` has not been read
+/// from the socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 
@@ -91,7 +92,7 @@ pub enum FreeMemory {
     Enough,
     /// There is memory for only a few connections.
     Short,
-    /// There is memory for only a few connections, and only for requests between nodes.
+    /// There is memory for only a few connections, and only requests between nodes are accepted.
     None,
 }
 

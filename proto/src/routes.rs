@@ -1,4 +1,4 @@
-//! Finds the service that a request names.
+//! Routes each request to the service named in its path.
 //!
 //! A gRPC path is `/package.Service/Method`. The methods below also set each service's limits on message size, so that users of this crate
 //! cannot forget to set them.
@@ -62,7 +62,7 @@ impl Routes {
         self.add(server.max_decoding_message_size(bytes).max_encoding_message_size(bytes))
     }
 
-    /// Adds a service that is not gRPC. It gets all requests below `/name/` and sets its own limits.
+    /// Adds a service that is not gRPC. It gets all requests whose path begins with `/name/`, and must enforce its own limits.
     #[must_use]
     pub fn plain<F>(mut self, name: &'static str, answer: impl Fn(http::Request<Body>) -> F + Send + Sync + 'static) -> Routes
     where

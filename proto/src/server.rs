@@ -1,4 +1,4 @@
-//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that they can take.
+//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that they can use.
 //!
 //! A caller sends its ClientHello, finishes the TLS handshake, and then sends requests. `eviction` decides which connections stay open at
 //! each of these stages. Each request carries its [`Caller`], so that the services can decide what this caller may do.
@@ -54,13 +54,13 @@ impl Listener {
     /// Listens on `address`.
     ///
     /// # Errors
-    /// The address is already in use, it belongs to another machine, or permission to bind it is denied.
+    /// The address is already in use or belongs to another machine, or permission to bind it is denied.
     pub fn tcp(address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Listener> {
         Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
     }
 
-    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left behind. So the
-    /// caller must hold the folder's lock, which proves that the earlier process has ended.
+    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left behind. The
+    /// caller must therefore hold the folder's lock, which proves that the earlier process has ended.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -128,7 +128,7 @@ async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, S
     }
 }
 
-/// Handles an error from accept(2), and returns it only if the listening socket itself is broken. Other errors concern only the new
+/// Handles an error from accept(2). Returns the error only if the listening socket itself is broken. Other errors concern only the new
 /// connection, or mean that there are no free file descriptors, as during an attack. After these errors, the server pauses and continues to
 /// listen.
 async fn accept_failed(error: io::Error) -> io::Result<()> {

@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 /// Where a connection comes from: an IPv4 address, or the /64 network of an IPv6 address. A whole /64 is one source because a single host
-/// can usually use all of its addresses (RFC 6177).
+/// can usually use every address in that network (RFC 6177).
 /// An IPv4 address written as IPv6 (`::ffff:10.0.0.1`) counts as the IPv4 address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Source(u128);

@@ -18,10 +18,10 @@ use rustls::{
 
 /// The DNS name in every node's certificate. A URI name in the same certificate identifies the individual node.
 pub const SERVER_NAME: &str = "node.disco";
-/// A second DNS name, which only the server certificates of managers have.
+/// A second DNS name, which appears only in the server certificates of managers.
 pub const MANAGER_NAME: &str = "manager.disco";
 
-/// Label for a value that only the two ends of a connection can derive (RFC 8446, 7.5).
+/// The label used to derive a [`Session`], a value that only the two ends of a connection know (RFC 8446, 7.5).
 const SESSION_LABEL: &[u8] = b"EXPORTER-disco-join";
 
 /// A value that identifies one TLS connection, and that only its two ends know. A signature over this value is not valid on any other
@@ -52,7 +52,7 @@ pub fn server_config(cert: Arc<dyn ResolvesServerCert>, clients: Arc<dyn ClientC
 /// Client settings. `identity` is the certificate to show; a joining node has none. `servers` checks the server's certificate.
 ///
 /// # Errors
-/// ring cannot sign with this kind of key, or the key does not belong to the certificate.
+/// The `ring` crate cannot sign with this kind of key, or the key does not belong to the certificate.
 pub fn client_config(
     identity: Option<(Vec<CertificateDer<'static>>, PrivateKeyDer<'static>)>,
     servers: Arc<dyn ServerCertVerifier>,

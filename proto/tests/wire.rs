@@ -51,7 +51,7 @@ fn half_a_request(channel: &mut Channel, path: &str) -> Asked {
     Box::pin(async { Some(reply.await.expect("the connection is still open").headers().get("grpc-status")?.to_str().ok()?.to_owned()) })
 }
 
-/// The status of the reply, if it comes within half a second. `None` if the server waits for the rest of the message.
+/// The status of the reply, if it comes within half a second. `None` if the server is still waiting for the rest of the message.
 async fn status_soon(asked: &mut Asked) -> Option<String> {
     or(asked, async {
         smol::Timer::after(Duration::from_millis(500)).await;
@@ -74,7 +74,8 @@ fn a_caller_without_a_certificate_is_refused_before_its_message_is_read() {
         }
         assert_eq!(status_soon(&mut half_a_request(&mut stage.channel(address), "/disco.v1.Disco/Recover")).await, None);
 
-        // A caller without a certificate may send requests to join, but the server limits their size and how many are open at once.
+        // A caller without a certificate may send requests to join, but the server limits the size of these requests and the number that
+        // are open at once.
         let join = proto::v1::JoinRequest { name: "x".repeat(20 * 1024), ..Default::default() };
         let refused = stage.stranger(address).join_client().join(join).await.expect_err("20 KiB is too large for a join request");
         assert_eq!(refused.code(), Code::OutOfRange, "{refused}");

@@ -30,7 +30,7 @@ const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
 /// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two clocks differ by less than this constant, the
 /// client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
-/// The maximum number of pages that the client reads for one listing. That is ten thousand items.
+/// The maximum number of pages that the client reads for one listing. These pages hold ten thousand items.
 const PAGES_MAX: u32 = 100;
 
 /// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
@@ -131,7 +131,7 @@ impl Builder {
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
-        // The variable has the name that Amazon's own tools use.
+        // Amazon's own tools use the same name for this variable.
         let route53 = variable("ROUTE_53");
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
@@ -304,6 +304,9 @@ impl Client {
         repeat: Idempotency,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
+        if self.dry_run {
+            return Err(Error::Parameter { action, reason: "Route 53 has no dry run".to_owned() });
+        }
         let endpoint = &self.shared.route53;
         let url = format!("{}/{path}", endpoint.url.trim_end_matches('/'));
         let message = Message { action, method, url: &url, headers: &[("content-type", "text/xml")], body: body.as_bytes() };
@@ -381,7 +384,7 @@ impl Client {
         Err(Failed { error: refusal(action, &answer, &credentials), date: answer.date })
     }
 
-    /// The service's time in the form that requests need.
+    /// The service's time, formatted as RFC 3339 for use in requests.
     pub(crate) fn now_rfc3339(&self) -> String {
         time::rfc3339(self.now())
     }
@@ -395,7 +398,7 @@ impl Client {
         shifted.unwrap_or(now)
     }
 
-    /// Adopts the service's time if the client's clock is off by enough to explain a refusal. Returns whether it did so.
+    /// Adopts the service's time if the client's clock is off by enough to explain a refusal. Returns whether the time was adopted.
     fn set_clock(&self, service_time: SystemTime) -> bool {
         if secs_between(self.now(), service_time).abs() < SKEW_MIN_SECS {
             return false;

@@ -14,7 +14,7 @@ pub(crate) struct Endpoint {
     pub(crate) service: &'static str,
 }
 
-/// A group of regions with their own accounts.
+/// A group of regions. Each partition has its own accounts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Partition {
     /// Its name in ARNs: `aws`, `aws-cn`, `aws-us-gov` …
@@ -65,8 +65,8 @@ pub(crate) fn iam(region: &str, custom: Option<&str>) -> Endpoint {
     Endpoint { url, region: partition.iam_region.to_owned(), service: "iam" }
 }
 
-/// Route 53 has one address and one region for all zones. This function returns those of the partition `aws`, and does not support other
-/// partitions. `custom` replaces the address, but not the region.
+/// Route 53 has one address and one region for all zones. This function returns the address and region for the partition `aws`, and does
+/// not support other partitions. `custom` replaces the address, but not the region.
 pub(crate) fn route53(custom: Option<&str>) -> Endpoint {
     let url = custom.map_or_else(|| "https://route53.amazonaws.com/".to_owned(), with_path);
     Endpoint { url, region: "us-east-1".to_owned(), service: "route53" }

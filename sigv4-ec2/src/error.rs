@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The service refused the request. It changed nothing, unless [`Error::is_ambiguous`] is true.
+    /// The service refused the request. Nothing was changed, unless [`Error::is_ambiguous`] is true.
     #[error("{action} was refused: {code}{}{}", if message.is_empty() { "" } else { ": " }, message)]
     Api {
         /// The API's name of the operation.
@@ -130,7 +130,7 @@ impl Error {
         self.code() == Some(&ErrorCode::DryRunOperation)
     }
 
-    /// Whether the service may have done what was asked in spite of the error.
+    /// Whether, despite the error, the service may have carried out the request.
     pub fn is_ambiguous(&self) -> bool {
         match self {
             Error::Api { status, code, .. } => is_broken(*status, code),
@@ -141,8 +141,8 @@ impl Error {
     }
 }
 
-/// Whether the service itself failed. The status alone does not show this: the service also answers 500 when it has no machines left, and
-/// 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
+/// Whether the service itself failed. The HTTP status alone does not show this: the service also answers 500 when it has no machines left,
+/// and 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
 pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
@@ -345,7 +345,7 @@ impl ErrorCode {
         matches!(self, RequestExpired | RequestTimeTooSkewed | SignatureDoesNotMatch | AuthFailure)
     }
 
-    /// An expired session may be the cause.
+    /// Whether an expired session may be the cause.
     pub(crate) fn may_be_expired(&self) -> bool {
         matches!(self, ErrorCode::ExpiredToken | ErrorCode::ExpiredTokenException | ErrorCode::RequestExpired)
     }

@@ -1,11 +1,11 @@
-//! Tags, and filters for listings. Requests use both for many kinds of resources.
+//! Resource tags, and the filters that narrow a listing. Both apply to many kinds of resources.
 
 use std::collections::BTreeMap;
 
 /// Keys and values; a resource has at most 50.
 pub type Tags = BTreeMap<String, String>;
 
-/// A condition for a listing: the attribute must have one of the values. EC2 allows `*` and `?` in them.
+/// A condition for a listing: the attribute must have one of the values. EC2 allows `*` and `?` as wildcards in the values.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Filter {
     pub(crate) name: String,

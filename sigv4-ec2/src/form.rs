@@ -1,6 +1,6 @@
 //! The body of a Query API request: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
 //!
-//! The form is percent-encoded only once, and sent exactly like this, because the signature covers the encoded text.
+//! The form is percent-encoded only once, and then sent unchanged, because the signature covers the encoded text.
 
 use crate::{Filter, Tags};
 use std::fmt::Write as _;
@@ -70,7 +70,7 @@ impl Form {
         }
     }
 
-    /// The same tags for each kind of resource that an action makes.
+    /// Adds the same tags for each kind of resource that the action creates.
     pub(crate) fn tag_specifications(&mut self, resources: &[&str], tags: &Tags) {
         if tags.is_empty() {
             return;

@@ -25,13 +25,13 @@ pub(crate) struct Message<'a> {
     pub(crate) method: &'static str,
     /// The whole address.
     pub(crate) url: &'a str,
-    /// The signature covers all of them.
+    /// The signature covers all of these headers.
     pub(crate) headers: &'a [(&'a str, &'a str)],
     pub(crate) body: &'a [u8],
 }
 
 impl<'a> Message<'a> {
-    /// Posts a form.
+    /// Builds a POST request with `form` as its body.
     pub(crate) fn form(endpoint: &'a Endpoint, form: &'a Form) -> Message<'a> {
         Message { action: form.action(), method: "POST", url: &endpoint.url, headers: &[("content-type", FORM)], body: form.as_bytes() }
     }
@@ -46,10 +46,10 @@ pub(crate) struct Answer {
     pub(crate) text: String,
 }
 
-/// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; by default, these are Mozilla's. `time_limit` is the time limit
+/// Makes the HTTP agent. `roots` are the trusted CA certificates in PEM; `None` means Mozilla's list. `time_limit` is the time limit
 /// for a call with all its attempts, so it also limits each attempt.
 ///
-/// The time limits are set on the agent and not on each request. If a request has its own settings, ureq does not reuse the agent's TLS
+/// The time limits are set on the agent and not on each request. If a request had its own settings, ureq would not reuse the agent's TLS
 /// state, and would read all CA certificates again.
 pub(crate) fn agent(roots: Option<&[u8]>, time_limit: Duration) -> Result<Agent, Box<dyn std::error::Error + Send + Sync>> {
     let mut tls = TlsConfig::builder();

@@ -1,8 +1,8 @@
 //! Public keys, and the fingerprints that EC2 shows for them.
 //!
 //! EC2 has two formats for fingerprints ("Verify the fingerprint of your key pair", EC2 User Guide). For an imported RSA key, the
-//! fingerprint is the MD5 of the key's DER encoding, in colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. With this
-//! code, the caller can check before a launch that a key pair in EC2 still contains the caller's own key.
+//! fingerprint is the MD5 of the key's DER encoding, in colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. Before a
+//! launch, the caller can use this module to check that a key pair in EC2 still contains the caller's own key.
 
 use base64::{
     Engine as _,
@@ -66,8 +66,8 @@ impl PublicKey {
         &self.line
     }
 
-    /// The fingerprint that EC2 shows for this key after the import. For ED25519, the result lacks the `=` at the end that EC2 shows, so
-    /// compare with [`PublicKey::has_fingerprint`].
+    /// The fingerprint that EC2 shows for this key after the import. For ED25519, EC2 adds a trailing `=`, which this function omits. To
+    /// check a fingerprint from EC2, use [`PublicKey::has_fingerprint`] instead of comparing the strings.
     pub fn fingerprint(&self) -> String {
         match self.kind {
             Kind::Ed25519 => BASE64_BARE.encode(Sha256::digest(&self.blob)),
@@ -78,7 +78,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether a fingerprint that EC2 shows belongs to this key.
+    /// Whether `shown`, a fingerprint from EC2, belongs to this key.
     pub fn has_fingerprint(&self, shown: &str) -> bool {
         let shown = shown.strip_prefix("SHA256:").unwrap_or(shown).trim_end_matches('=');
         shown == self.fingerprint()

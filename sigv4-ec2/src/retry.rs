@@ -1,8 +1,8 @@
 //! Decides whether to retry a request, and how long to wait first.
 //!
-//! The client repeats a request only if the repetition does no harm. After a refusal because of too many requests, the client repeats any
-//! request. After a lost answer, it repeats the request only if a second delivery changes nothing. This is true for reading, deleting and
-//! setting, and for launching, because a launch has a client token. The pauses grow, and each has a random length ("full jitter").
+//! The client repeats a request only if the repetition does no harm. A throttled request is always safe to repeat. After a lost answer, the
+//! client repeats the request only if a second delivery changes nothing. This is true for reading, deleting and setting. It is also true
+//! for launching, because a launch has a client token. The pauses grow, and each has a random length ("full jitter").
 //! Otherwise a hundred clients that were refused at the same time would also try again at the same time.
 
 use crate::{Error, error::is_broken};

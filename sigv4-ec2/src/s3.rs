@@ -164,7 +164,7 @@ impl S3 {
     }
 }
 
-/// Percent-encoding as required by Signature Version 4. `also` lists further bytes that are left unencoded.
+/// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are left unencoded.
 fn encoded(text: &str, also: &[u8]) -> String {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
     text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()

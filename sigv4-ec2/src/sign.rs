@@ -24,7 +24,7 @@ pub struct Request<'a> {
     pub method: &'a str,
     /// The whole address, percent-encoded as it is sent.
     pub url: &'a str,
-    /// All headers to sign, as they are sent. `host` comes from the address if it is missing.
+    /// All headers to sign, as they are sent. If `host` is missing, it is taken from `url`.
     pub headers: &'a [(&'a str, &'a str)],
     /// The whole body.
     pub body: &'a [u8],
@@ -44,7 +44,7 @@ pub struct Scope<'a> {
 /// Differences between services. The default is EC2's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Style {
-    /// Encode the encoded path once more, as every service except S3 needs.
+    /// Encode the encoded path once more, as required by every service except S3.
     pub encode_path_twice: bool,
     /// Remove `.`, `..` and empty segments from the path.
     pub normalize_path: bool,

@@ -12,11 +12,11 @@ use std::{
 
 /// Provides time and random numbers to a client.
 pub trait Clock: Send + Sync + fmt::Debug {
-    /// The time of day, for signatures. This time may be wrong: the client corrects it with the service's clock.
+    /// The time of day, for signatures. This time may be wrong: the client then uses the service's time instead.
     fn now(&self) -> SystemTime;
     /// The time since some fixed moment. It never goes backwards.
     fn since_start(&self) -> Duration;
-    /// Blocks this thread for this time.
+    /// Blocks the current thread for the given time.
     fn sleep(&self, time: Duration);
     /// A uniformly distributed random number, to spread the retries of many clients. It must not be used for secrets.
     fn random(&self) -> u64;
@@ -29,7 +29,7 @@ pub struct SystemClock {
 }
 
 impl SystemClock {
-    /// Counts [`Clock::since_start`] from now on.
+    /// Creates a clock whose [`Clock::since_start`] begins at zero now.
     pub fn new() -> SystemClock {
         SystemClock { start: Instant::now() }
     }
@@ -65,7 +65,7 @@ pub(crate) fn parse_rfc3339(text: &str) -> Option<SystemTime> {
     parse(text, Format::DateTime)
 }
 
-/// Writes a time in the same format, to the second.
+/// Formats a time as RFC 3339 in UTC, to the second.
 pub(crate) fn rfc3339(time: SystemTime) -> String {
     let seconds = time.duration_since(SystemTime::UNIX_EPOCH).map_or(0, |since| since.as_secs());
     DateTime::from_secs(seconds.cast_signed()).fmt(Format::DateTime).expect("a Linux clock cannot reach the year 10000")

@@ -1,4 +1,4 @@
-//! Tests the client with services that send wrong or endless answers, send nothing, or have no trusted certificate.
+//! Tests the client against services that send wrong or endless answers, send nothing, or have no trusted certificate.
 
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
@@ -38,12 +38,12 @@ fn ask(address: &str) -> Error {
     let client = builder(format!("http://{address}")).build().expect("the settings are good");
     let started = Instant::now();
     let error = client.describe_instances(&[], &[]).expect_err("no EC2 answers there");
-    // The client gives up after one second at the latest. This limit is higher, because the machine may be slow.
+    // The client gives up after one second at the latest. The assertion allows much more time, because the machine may be slow.
     assert!(started.elapsed() < Duration::from_secs(100), "{:?}", started.elapsed());
     error
 }
 
-/// Reads one request with its head and its form. The result is empty if the client closes the connection.
+/// Reads one request: its head and its body (a form). The result is empty if the client closes the connection.
 fn request(stream: &mut impl Read) -> String {
     let mut text = Vec::new();
     let mut part = [0; 4096];

@@ -1,4 +1,4 @@
-//! Checks signatures with Amazon's published test cases: the same request, key and time must give the same signature.
+//! Checks signatures against Amazon's published test cases: the same request, key and time must give the same signature.
 
 use serde::Deserialize;
 use sigv4_ec2::{Credentials, Request, Scope, Style, sign};
@@ -46,7 +46,7 @@ impl Case {
         let mut headers: Vec<(String, String)> = Vec::new();
         for line in lines {
             match line.split_once(':') {
-                // RFC 9112, 5.2: a line that begins with a space continues the header above.
+                // RFC 9112, 5.2: a line that begins with a space is a continuation of the previous header.
                 _ if line.starts_with(' ') => {
                     let value = &mut headers.last_mut().expect("a header above").1;
                     value.push(' ');

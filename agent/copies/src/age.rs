@@ -14,7 +14,7 @@ use ring::{
 
 /// The first line of each file.
 pub const FIRST_LINE: &str = "age-encryption.org/v1\n";
-/// The logarithm of scrypt's parameter N, as `age` chooses it: 256 MB, and about a second.
+/// The logarithm of scrypt's parameter N. With this value, which `age` also uses, scrypt takes 256 MB and about a second.
 pub const WORK: u8 = 18;
 /// The highest work factor that is accepted in a file. The limit keeps a file from making scrypt use more than 1 GB of memory.
 const WORK_MAX: u8 = 20;
@@ -35,7 +35,7 @@ pub enum AgeError {
     Damaged,
 }
 
-/// A header and the file key in it. A `Key` can encrypt and decrypt files without the passphrase, so it must be kept as secret as the
+/// A header and the file key in it. A `Key` can encrypt and decrypt files without the passphrase, so it needs the same protection as the
 /// content of those files.
 pub struct Key {
     file_key: [u8; 16],

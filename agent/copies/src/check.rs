@@ -20,7 +20,7 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
     check.tree(&tree, 0)?;
 
     let Check { mut repository, needed, mut checked } = check;
-    // Reads the chunks in the order in which they are stored, so that most requests fetch several chunks.
+    // Read the chunks in the order in which they are stored, so that most requests fetch several chunks.
     let mut order: Vec<u32> = (0..).zip(needed).filter_map(|(position, is_needed)| is_needed.then_some(position)).collect();
     order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
     for position in order {
@@ -57,7 +57,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Notes that the snapshot needs a chunk or tree. Returns true if it was already noted.
+    /// Marks a chunk or tree as needed by the snapshot. Returns true if it was already marked.
     fn need(&mut self, id: &Id) -> Result<bool, Error> {
         let position = self.repository.position(id)?;
         Ok(std::mem::replace(&mut self.needed[position], true))

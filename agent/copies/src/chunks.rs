@@ -1,4 +1,4 @@
-//! Cuts files into chunks at positions that depend on the content, so an insertion does not change the chunks that follow it.
+//! Cuts files into chunks at positions that depend on the content, so that an insertion does not change the chunks that follow it.
 
 use crate::{
     Error,
@@ -19,8 +19,8 @@ const MEDIUM: usize = 256 << 10;
 const SMALL: usize = 64 << 10;
 /// If the repository has more chunks than this, databases get chunks of medium length. If it has twice as many, they get large chunks.
 const SMALL_CHUNKS_MAX: usize = 200_000;
-/// A file that would have more chunks than this gets longer chunks, because each chunk needs memory. When a file has grown to twice this
-/// number of chunks, it is cut again into longer chunks.
+/// A file that would have more chunks than this gets longer chunks, because each chunk needs memory. An existing file is cut into longer
+/// chunks only once it has grown to twice this number of chunks.
 const FILE_CHUNKS: u64 = 100_000;
 /// The maximum number of chunks in a file (500 GB). The limit is needed because services can make sparse files of any length.
 const FILE_CHUNKS_MAX: usize = 500_000;
@@ -50,7 +50,7 @@ impl Chunker {
     pub fn average(&self, file: &File, old: Option<&Node>, is_changed: bool, chunks: usize) -> io::Result<usize> {
         let bytes = file.metadata()?.len();
         if let Some(average) = old.and_then(|old| self.old_average(old))
-            // Keeps the old length, because with a different length the whole file would be stored again.
+            // Keep the old chunk length, because with a different length the whole file would be stored again.
             && (average == LARGE && !is_changed || average < LARGE && bytes / average as u64 <= 2 * FILE_CHUNKS)
         {
             return Ok(average);

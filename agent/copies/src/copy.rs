@@ -20,15 +20,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum number of passes that read the folders while the services run. The last pass shows how long the pause will be.
+/// The maximum number of passes that read the folders while the services run. The duration of the last such pass predicts the length of the
+/// pause.
 const PASSES_MAX: u32 = 3;
 
 /// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
 /// by that name.
 ///
 /// Copies most of the data while the services run. Then calls `pause(true)`, rereads whatever has changed in the meantime, and calls
-/// `pause(false)`, even after an error. Between these two calls it never waits for `place`. If this process is killed while the services
-/// are paused, the parent process must resume the services.
+/// `pause(false)`, even after an error. Between these two calls, the function never waits for `place`. If this process is killed while the
+/// services are paused, the parent process must resume the services.
 ///
 /// # Errors
 /// No snapshot is left after an error. If the services could not be resumed, the function returns that error rather than any other.
@@ -97,14 +98,14 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Repeats passes over the folders while the services run. Stops when a pass is so short that the next pass can run during a pause, or
-    /// after `PASSES_MAX` passes.
+    /// Repeats passes over the folders while the services run. Stops once a pass is quick enough that the next one should fit into the
+    /// pause, or after `PASSES_MAX` passes.
     fn read_running(&mut self) -> Result<(Id, Counts), Error> {
         let mut pass = 0;
         loop {
             pass += 1;
             let (begin, started) = (now(), Instant::now());
-            // Flushes all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
+            // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
             // timestamps only if the page was clean.
             for top in &self.tops {
                 let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };

@@ -1,4 +1,4 @@
-//! Stores the file lists of a pass over the folders, so that the next pass reads only the files that have changed.
+//! Stores the file lists that one pass over the folders produces, so that the next pass reads only the files that have changed.
 //!
 //! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
 //! that the next pass does not need the network while services are paused.

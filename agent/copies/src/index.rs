@@ -63,8 +63,8 @@ impl Index {
         self.sorted.dedup_by_key(|blob| blob.half);
     }
 
-    /// Notes a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a copy
-    /// never reads the blobs that it has written. Only the index file records the location.
+    /// Records a new chunk or tree, so that it is not stored twice. Its location is not kept in memory, because the process that makes a
+    /// copy never reads the blobs that it has written. Only the index file records the location.
     pub fn add(&mut self, id: &Id) -> Result<(), Error> {
         self.check_room(1)?;
         self.fresh.insert(half(id));

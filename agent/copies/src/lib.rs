@@ -1,4 +1,4 @@
-//! Copies the data of volumes into a repository in restic's format, and restores it.
+//! Copies the data of volumes into a restic-format repository, and restores the data from there.
 //!
 //! A copy must be readable without Disco, because Disco itself may be broken when the copy is needed. So the repository has the format of
 //! [restic](https://restic.readthedocs.io/en/stable/100_references.html) (version 2), and `restic` can list, check and restore it with the
@@ -9,7 +9,7 @@
 //! process writes to a repository at a time. A process that is killed leaves a valid repository. At worst, the repository contains data
 //! that no snapshot uses.
 //!
-//! All calls block. They run in a short-lived process of their own, because they need up to 24 MB of memory.
+//! All calls block. Disco runs them in a separate, short-lived process, because they need up to 24 MB of memory.
 
 #![forbid(unsafe_code)]
 #![warn(missing_docs)]
@@ -61,13 +61,13 @@ pub struct Options {
     pub spool_bytes_max: u64,
     /// The name of the machine, which `restic snapshots` shows.
     pub host: String,
-    /// Tags of the snapshot. `restic snapshots --tag` selects by them.
+    /// Tags of the snapshot. `restic snapshots --tag` filters snapshots by tag.
     pub tags: Vec<String>,
     /// Patterns for files and folders that are not copied. The wildcards `*` and `?` never match a `/`. A pattern that contains `/` is a
     /// path from the top of the volume. A pattern without `/` matches a name in any folder.
     pub skip: Vec<String>,
-    /// How long the services may be paused. If that is not enough, the copy fails. If the value is zero, the files are read once, without a
-    /// pause.
+    /// How long the services may be paused. If reading the changed files takes longer, the copy fails. If the value is zero, the files are
+    /// read once, without a pause.
     pub pause_max: Duration,
 }
 

@@ -22,7 +22,8 @@ use zstd::bulk::Compressor;
 /// A pack is finished when it reaches this size.
 const PACK_BYTES: u64 = 16 << 20;
 /// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. The check runs after
-/// each upload, so the file may list a few more. After a crash, the next copy reuses all data that is listed in an index file.
+/// each upload, so an index file can list slightly more than that. After a crash, the next copy reuses all data that is listed in an index
+/// file.
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 

@@ -8,7 +8,8 @@ use std::{
 
 /// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
 pub trait Place {
-    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name exists already, it has the same content.
+    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name already exists, the implementation can assume
+    /// that it has the same content.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -22,7 +23,7 @@ pub trait Place {
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
     /// Lists the files in `index`, `keys` or `snapshots`, each with its full name (like `index/…`) and its length. A folder that does not
-    /// exist is empty.
+    /// exist is treated as empty.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -67,7 +68,7 @@ impl Place for Folder {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
-        // Writes to a temporary name first, so that a crash cannot leave half a file under the real name.
+        // Write to a temporary name first, so that a crash cannot leave half a file under the real name.
         let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(&self.0)?;
         let written = io::copy(&mut content.take(length), &mut file)?;
         if written != length {
@@ -76,7 +77,7 @@ impl Place for Folder {
         file.flush()?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        // Syncs the folder, so that the rename survives a crash.
+        // Sync the folder, so that the rename survives a crash.
         File::open(folder)?.sync_all()
     }
 

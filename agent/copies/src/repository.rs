@@ -142,7 +142,7 @@ impl<'a> Repository<'a> {
                 BlobKind::Tree => (NEAR, NEAR),
                 BlobKind::Data => (0, if is_next { 4 * NEAR } else { 0 }),
             };
-            // Frees the old bytes before fetching the new ones.
+            // Free the old bytes before fetching the new ones.
             *window = None;
             let from = start.saturating_sub(before);
             let bytes = self.place.get(name, from, end + after - from).map_err(place_error("read", name))?;

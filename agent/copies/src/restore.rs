@@ -27,11 +27,11 @@ use std::{
 };
 
 /// Restores one folder of a snapshot. `into` must be an empty folder or a path that does not exist yet. The data appears in `into` only
-/// when all of it is on the disk. Until then, the data is in a temporary folder beside `into`, whose name begins with `.restore-`. After a
+/// when all of it is on the disk. Until then, the data is in a temporary folder named `.restore-…` beside `into`. After a
 /// crash, the caller must delete the temporary folder. `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
-/// After an error, `into` is unchanged, unless only the final sync of its parent folder failed.
+/// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
 pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = match snapshot {
@@ -70,7 +70,7 @@ struct Restore<'a> {
     top: &'a Path,
     /// The path of the current file, relative to the restored folder.
     path: PathBuf,
-    /// Maps the inode and device of each restored file with several hard links to its path relative to the restored folder.
+    /// The restored files that have several hard links. Maps each file's inode and device to its path within the restored folder.
     links: HashMap<(u64, u64), PathBuf>,
     root: BorrowedFd<'a>,
     restored: Restored,
@@ -138,7 +138,7 @@ impl Restore<'_> {
 impl Restore<'_> {
     fn write(&mut self, file: &File, node: &Node) -> Result<(), Error> {
         let mut length = 0;
-        // Remembers the last chunk that had only zeros, because a sparse file repeats that chunk many times.
+        // Remember the last chunk that contained only zeros, because a sparse file repeats that chunk many times.
         let mut zeros = None;
         for id in node.content.iter().flatten() {
             let position = self.repository.position(id)?;
@@ -174,7 +174,7 @@ impl Restore<'_> {
             is_complete &= self.allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
         }
         self.restored.without_owner += u64::from(!is_complete);
-        // If the owner could not be set, drops the set-user-id and set-group-id bits, so that a program does not run with a different
+        // If the owner could not be set, drop the set-user-id and set-group-id bits, so that a program does not run with a different
         // owner's rights.
         let mode = unix_mode(node.mode) & if is_owned { 0o7777 } else { 0o1777 };
         fchmod(file, Mode::from_raw_mode(mode)).map_err(|error| self.failed(error))?;

@@ -1,7 +1,7 @@
 //! The encryption of a repository: AES-256 in counter mode, and Poly1305-AES over the result, as specified in restic's design document.
 //!
 //! The crate `aes256ctr_poly1305aes` implements this combination, but is not used here. It depends on older versions of the cipher crates,
-//! so the program would contain two versions of them.
+//! so using it would put two versions of those crates into the program.
 
 use crate::Secret;
 use aes::{
@@ -25,7 +25,7 @@ const TAG_BYTES: usize = 16;
 /// 128 random bits, so fast derivation is just as secure. With restic's usual parameters, scrypt would need 32 MB.
 const SCRYPT_LOG_N: u8 = 10;
 
-/// Encrypts all files of a repository.
+/// The key with which all files of a repository are encrypted.
 #[derive(Clone)]
 pub struct Key {
     encrypt: [u8; 32],
@@ -142,7 +142,7 @@ impl Key {
     pub fn open<'a>(&self, sealed: &'a mut [u8]) -> Option<&'a mut [u8]> {
         let (nonce, rest) = sealed.split_first_chunk_mut::<NONCE_BYTES>()?;
         let (text, tag) = rest.split_last_chunk_mut::<TAG_BYTES>()?;
-        // Compares all bytes, so that the duration of the comparison does not reveal how many bytes match.
+        // Compare all bytes, so that the duration of the comparison does not reveal how many bytes match.
         let difference = self.tag(nonce, text).iter().zip(&*tag).fold(0, |all, (a, b)| all | (a ^ b));
         (difference == 0).then(|| self.apply(nonce, text))?;
         Some(text)

@@ -1,7 +1,8 @@
 //! One pass over the folders of a copy: reads what has changed since an earlier pass.
 //!
-//! The services that use the folders may be hostile and keep running during the pass. So all files are opened relative to their folder, and
-//! symbolic links are never followed. Otherwise a service could use a link to get any file of this machine into the copy of its volume.
+//! The services that use the folders may be hostile, and they can be running during the pass. So all files are opened relative to their
+//! folder, and symbolic links are never followed. Otherwise a service could use a link to get any file of this machine into the copy of its
+//! volume.
 
 use crate::{
     Error,
@@ -41,7 +42,8 @@ pub struct Walk<'r, 'p> {
     pub old_draft: Option<&'r File>,
     pub draft: Draft,
     /// When the earlier pass began. A file that changed after this time is read again, even if its timestamps are the same as in that pass.
-    /// Timestamps can miss writes to a memory-mapped page: only the first write updates them, until the page is flushed to disk.
+    /// Timestamps can miss writes to a memory-mapped page: after the first write, further writes do not update them until the page has been
+    /// flushed to disk.
     pub since: Time,
     /// Whether this is the first pass. Later passes must split files into chunks in the same way as the first, so that they can reuse the
     /// chunks that the first pass stored.
@@ -87,7 +89,7 @@ impl Walk<'_, '_> {
         self.end(list)
     }
 
-    /// Copies what is in a folder. `top` is the volume's folder, and `path` is relative to `top`.
+    /// Copies the contents of a folder. `top` is the volume's folder, and `path` is relative to `top`.
     fn folder(
         &mut self,
         name: &[u8],
@@ -174,7 +176,7 @@ impl Walk<'_, '_> {
 
         let failed = |source| Error::File { action: "copy", path: path.to_owned(), source };
         let Some(file) = open(folder, name, OFlags::NONBLOCK).map_err(|error| failed(error.into()))? else { return Ok(None) };
-        // Records the file's timestamps before reading its content. If the file changes during the read, the next pass sees different
+        // Record the file's timestamps before reading its content. If the file changes during the read, the next pass sees different
         // timestamps and reads the file again.
         let stat = fstat(&file).map_err(|error| failed(error.into()))?;
         if FileType::from_raw_mode(stat.st_mode) != FileType::RegularFile {

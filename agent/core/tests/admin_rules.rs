@@ -121,8 +121,8 @@ fn a_revoked_key_is_refused_and_never_listed_again() {
     assert_eq!((log.revoke("anna", false), log.revoke("anna", false)), ("ok", "not_found"));
     assert_eq!(log.last_event(), ("admin.revoked", "anna", "its certificates are refused from now on"));
     assert_eq!(log.admits(&key(2), id(2)), Err(NotAdmitted::Revoked));
-    assert_eq!(log.issue("anna", key(2), Issuer::Admin(key(1))), Err("removed"), "a thief may have the revoked key");
-    // Only listed keys are admitted. Try two unlisted keys: one that a thief could have certified with the CA's stolen key, and one that
+    assert_eq!(log.issue("anna", key(2), Issuer::Admin(key(1))), Err("removed"), "a revoked key must stay refused");
+    // Only listed keys are admitted. Try two unlisted keys: one that a thief could have certified after stealing the CA's key, and one that
     // was revoked so long ago that the list has forgotten the revocation.
     assert_eq!(log.admits(&key(9), id(9)), Err(NotAdmitted::Unlisted));
     for n in 0..ADMINS_REVOKED_KEPT as u8 {

@@ -16,7 +16,7 @@ const ASK_MS: (u64, u64) = (1, 400);
 /// The number of lost requests per thousand. At most `LOST_IN_A_ROW` consecutive requests from one node to another are lost.
 const LOST: u64 = 300;
 const LOST_IN_A_ROW: u32 = 2;
-/// A node that creates a cluster needs up to this long before it answers requests. It then needs up to `BUSY_MS` more before it admits
+/// A node that creates a cluster takes up to `MAKES_MS` before it answers requests. It then takes up to `BUSY_MS` more before it admits
 /// other nodes.
 const MAKES_MS: u64 = 3_000;
 const BUSY_MS: u64 = 40_000;
@@ -55,8 +55,7 @@ fn draw(rng: &mut Rng) -> Vec<Node> {
     nodes
 }
 
-/// Lets `asker` ask the other nodes one after the other. Returns what it has learned (`None` if a node has admitted it), and the time at
-/// which it has finished.
+/// Makes `asker` query the other nodes in turn. Returns what `asker` learned (`None` if a node admitted it) and the time when it finished.
 fn ask_others(nodes: &mut [Node], asker: usize, rng: &mut Rng) -> (Option<Seen>, u64) {
     let (mut seen, mut now) = (Seen::default(), nodes[asker].due);
     for other in (0..nodes.len()).filter(|other| *other != asker) {
@@ -134,7 +133,7 @@ fn the_node_with_the_lowest_id_creates_the_cluster_and_the_others_wait() {
     assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS - 1), Next::LookAgain);
     assert_eq!(lowest.looked(&of(&[2]), WINDOW_MS), Next::Originate);
     assert_eq!(other.looked(&of(&[1]), WINDOW_MS), Next::LookAgain);
-    // The node with the lowest id has disappeared.
+    // Now let the node with the lowest id disappear.
     assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS - 1), Next::LookAgain);
     assert_eq!(other.looked(&of(&[]), 2 * WINDOW_MS), Next::Originate);
 }

@@ -94,19 +94,19 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
     let mut supervisor = TaskSupervisor::new();
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
-    assert!(calls(&mut supervisor, 0).is_empty(), "the task may already be running");
+    assert!(calls(&mut supervisor, 0).is_empty(), "nothing must start, because the task might already be running");
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
-    assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running, and may be paused");
-    assert_eq!(state(&supervisor, 1), TaskState::Running, "a task that was found running needs no grace");
+    assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running and might be paused, so it must be resumed");
+    assert_eq!(state(&supervisor, 1), TaskState::Running, "a task that was found running needs no grace period");
 
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
     supervisor.set_orders([order(2, true)]);
-    assert!(calls(&mut supervisor, 2).is_empty(), "with old records, no task starts or ends");
+    assert!(calls(&mut supervisor, 2).is_empty(), "no task must start or stop because of old records");
     supervisor.set_trusted(true);
-    assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away ends before others start");
+    assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away must end before others start");
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(0)), 4);
     assert_eq!(calls(&mut supervisor, 5), ["forget 1", "start 2"]);
 }
@@ -202,7 +202,7 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, up(false), 100);
     supervisor.set_orders([held(1, Some(Hold::Stop)), held(2, Some(Hold::Stop))]);
-    assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "no new task starts");
+    assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "a held task must not start");
     assert_eq!((state(&supervisor, 1), state(&supervisor, 2)), (TaskState::Stopping, TaskState::Held));
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 5_100);
     assert!(calls(&mut supervisor, 70_000).is_empty());
@@ -216,7 +216,7 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     calls(&mut supervisor, 71_000);
     supervisor.set_orders([order(1, true), order(2, true)]);
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 71_100);
-    assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the hold ended before the task did");
+    assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the task must restart: the hold was lifted before it exited");
 }
 
 #[test]
@@ -307,7 +307,7 @@ fn an_unavailable_registry_does_not_end_a_task_for_good() {
             now = due;
         }
         assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX]);
-        assert_eq!(supervisor.seen()[0].restarts, 0, "the program did not run yet");
+        assert_eq!(supervisor.seen()[0].restarts, 0, "a failed fetch must not count as a restart");
     }
 }
 
@@ -321,7 +321,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     };
     let mut supervisor = supervisor(vec![order(1, true)]);
     supervisor.set_next_images(vec![next(2)]);
-    assert_eq!(calls(&mut supervisor, 0), ["start 1"], "the present version starts first");
+    assert_eq!(calls(&mut supervisor, 0), ["start 1"], "the current version must start first");
     supervisor.handle(FIRST, up(true), 100);
     assert_eq!(
         (supervisor.deadline(), calls(&mut supervisor, 100)),
@@ -367,7 +367,7 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
     assert_eq!(
         supervisor.seen()[0].unhealthy.as_deref(),
         Some("not healthy yet: refused"),
-        "the start takes long, so people see the reason"
+        "the reason must be shown when the start takes a long time"
     );
     supervisor.handle(FIRST, PASSES, 5_000);
     assert_eq!((state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()), (TaskState::Running, None));
@@ -390,7 +390,7 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
     supervisor.handle(FIRST, PASSES, 8_700);
     let seen = &supervisor.seen()[0];
     assert_eq!((seen.state, seen.restarts, seen.error.as_str()), (TaskState::Running, 1, ""));
-    assert_eq!(seen.unhealthy, Some(format!("restarted: {why}")), "the reason stays");
+    assert_eq!(seen.unhealthy, Some(format!("restarted: {why}")), "the reason for the restart must stay visible");
 }
 
 #[test]
@@ -432,7 +432,7 @@ fn a_daemon_that_could_not_start_a_task_again_does_not_end_it() {
     supervisor.handle_found(vec![order(1, true)], 0);
     supervisor.handle(FIRST, TaskEvent::LacksSecrets, 1);
     (0..5).for_each(|now| supervisor.handle(FIRST, fails("refused"), now));
-    assert_eq!((calls(&mut supervisor, 10).len(), supervisor.deadline()), (0, None), "no leader has answered");
+    assert_eq!((calls(&mut supervisor, 10).len(), supervisor.deadline()), (0, None), "nothing must happen until a leader has answered");
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
     assert_eq!(calls(&mut supervisor, 20), ["resume 1", "secrets 1", "stop 1"]);

@@ -1,7 +1,7 @@
 //! Watches for changes to this machine's IP address while the node runs.
 //!
-//! When the daemon starts, it passes this address to the runner, to the links between services and to the environment of new tasks. So when
-//! the address changes, the daemon restarts itself in the same process, as it does after an upgrade. Tasks keep running.
+//! When the daemon starts, it passes this address to the runner, to the links between services and to the environment of new tasks. When
+//! the address changes, the daemon therefore restarts itself in the same process, as it does after an upgrade. Tasks keep running.
 
 use super::config::Config;
 use crate::{

@@ -21,8 +21,8 @@ impl Clock {
 
     /// The `Instant` at which `mono` milliseconds have passed.
     pub fn instant(&self, mono: u64) -> Instant {
-        // A deadline that means "never" may be too large for the platform's clock. So limit the wait to one day. The caller then wakes up
-        // and computes its deadline again.
+        // A deadline that means "never" may be too large for the platform's clock. We therefore limit the wait to one day. The caller then
+        // wakes up and computes its deadline again.
         const DAY_MS: u64 = 24 * 3_600_000;
         let now = self.now().mono;
         self.start + Duration::from_millis(mono.min(now + DAY_MS))

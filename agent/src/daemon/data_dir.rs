@@ -1,7 +1,7 @@
 //! The node's data dir: its identity, its keys and its store. Only one process may use it at a time.
 //!
 //! When a node joins or originates a cluster, it writes `identity.toml` last. If this file exists, the node's key, its certificates and the
-//! store must exist too. If it is missing, the node joins or originates a cluster, with its old key if it has one.
+//! store must exist too. If it is missing, the node joins or originates a cluster, and reuses its old key if it has one.
 
 use crate::{
     drivers::{
@@ -86,7 +86,7 @@ struct IdentityFile {
     originating: bool,
 }
 
-/// The data dir. This process holds its lock as long as this value exists.
+/// The data dir. This process holds the lock on it for as long as this value exists.
 #[derive(Debug)]
 pub struct DataDir {
     path: PathBuf,
@@ -154,7 +154,7 @@ impl DataDir {
             name: identity.name.clone(),
             originating: identity.originating,
         };
-        let text = toml::to_string(&file).expect("five plain fields are a TOML table");
+        let text = toml::to_string(&file).expect("five plain fields always serialize as a TOML table");
         self.save("identity.toml", text.as_bytes())?;
         // A new file name survives a power cut only if its folder is synced too (fsync(2)). Otherwise the store could
         // survive without the identity that it belongs to.
@@ -187,7 +187,7 @@ impl DataDir {
         self.save("managers", managers.iter().map(line).collect::<String>().as_bytes())
     }
 
-    /// Reads the last orders that this node has saved, which say what the node must run. Parts that `sealer` cannot decrypt are left out.
+    /// Reads the most recently saved orders, which say what this node must run. Parts that `sealer` cannot decrypt are left out.
     ///
     /// # Errors
     /// The file exists, but it cannot be read or parsed.
@@ -215,14 +215,14 @@ impl DataDir {
         let ingress = (!ingress.routes.is_empty()).then(|| sealer.seal(INGRESS, &codec::encode(&ingress)));
         let sealed = (!secrets.is_empty()).then(|| sealer.seal(ASSIGNMENT.as_bytes(), &codec::encode(&secrets)));
         self.save(ASSIGNMENT, &codec::encode(&Assignment { index, tasks, sealed, links, ingress })).inspect_err(|_| {
-            // Report the write error, not an error of this clean-up.
+            // Report the write error, even if this clean-up fails too.
             let _ = fs::remove_file(self.file(ASSIGNMENT));
         })
     }
 
-    /// Writes a file without syncing its folder. So after a power cut, the file may have its previous content again. We accept this risk
-    /// because the thread that writes the assignment also sends the heartbeats. Syncing the folder would make that thread wait for the disk
-    /// a second time.
+    /// Writes a file without syncing its folder. After a power cut, the file may therefore revert to its previous content. We accept this
+    /// risk because the thread that writes the assignment also sends the heartbeats. Syncing the folder would make that thread wait for the
+    /// disk a second time.
     fn save(&self, name: &str, bytes: &[u8]) -> Result<(), DataDirError> {
         let path = self.file(name);
         process::replace(&path, bytes, 0o600).map_err(failed("write", &path))

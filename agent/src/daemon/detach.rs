@@ -1,8 +1,8 @@
 //! `discod --detach`: continue in the background, and print the pid of the background process.
 //!
 //! With `--await-record` the background process first waits for one byte on stdin. The process that started `discod` (the starter) sends
-//! this byte after it has recorded the pid. If the starter dies earlier, the background process exits too, because it would otherwise run
-//! without any record of its pid.
+//! this byte after it has recorded the pid. If the starter dies before that, the background process exits too, because otherwise it would
+//! keep running although nobody has recorded its pid.
 
 use crate::drivers::syscall::{self, Fork};
 use std::{
@@ -23,7 +23,7 @@ pub enum Detached {
 /// Call this before the first thread starts.
 ///
 /// # Errors
-/// There are threads already, or fork(2), setsid(2) or stdio fail.
+/// The process already has other threads, or fork(2), setsid(2) or an operation on stdio fails.
 pub fn detach(await_record: bool) -> io::Result<Detached> {
     if let Fork::Parent { child } = syscall::fork()? {
         writeln!(io::stdout(), "{child}")?;

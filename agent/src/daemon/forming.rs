@@ -1,10 +1,11 @@
-//! How nodes that have only a config file form one cluster.
+//! How nodes form a single cluster when all they have is a config file.
 //!
-//! If a node may originate a cluster and has seeds, it first spends `originate_after` looking for an existing cluster. `logic/forming.rs`
-//! decides when the search ends. During the search, the node answers each join request with "not formed yet" and its own id. A node does
-//! not originate a cluster while it gets this answer from a node with a lower id. So only the node with the lowest id originates.
+//! If a node is allowed to originate a cluster and has seeds, it first spends `originate_after` looking for an existing cluster.
+//! `logic/forming.rs` decides when the search ends. During the search, the node answers each join request with "not formed yet" and its own
+//! id. A node does not originate a cluster while it gets this answer from a node with a lower id. As a result, only the node with the
+//! lowest id originates one.
 //!
-//! This works only if the nodes trust each other from the start, because they were started from the same prebuilt machine image
+//! This works only if the nodes trust each other from the start, which they do if they were started from the same prebuilt machine image
 //! (`image.rs`). Without an image, a node does not answer other nodes, and it originates a cluster unless it finds one.
 
 use super::{

@@ -33,7 +33,7 @@ impl Image {
     /// The image that the configuration names, if any.
     ///
     /// # Errors
-    /// As [`Image::read`].
+    /// See [`Image::read`].
     pub fn of(config: &Config) -> Result<Option<Image>, ImageError> {
         config.image.as_deref().map(Image::read).transpose()
     }

@@ -3,8 +3,8 @@
 //! The node saves its key before the first request, so after a crash it asks again as the same node. If the first request has already used
 //! up the token, the cluster sends the same certificate again.
 //!
-//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The node
-//! never sends the token itself, but uses the token to sign the request.
+//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The token
+//! is never sent; the node only uses it to sign the request.
 
 use super::{
     config::Config,
@@ -133,7 +133,7 @@ impl<'a> Applicant<'a> {
         &self.key
     }
 
-    /// Asks each seed once, except this node's own address, until one admits this node.
+    /// Asks each seed once, and stops as soon as one admits this node. Skips this node's own address.
     ///
     /// # Errors
     /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
@@ -165,7 +165,7 @@ impl<'a> Applicant<'a> {
     fn tell(&mut self, address: String, why: String) {
         if self.logged.get(&address) != Some(&why) {
             log::warn!("cannot join yet: {why}");
-            // Limit the size of the map, because a list of seeds may contain new addresses each time.
+            // Limit the size of the map, because a list of seeds may contain new addresses each time it is read.
             if self.logged.len() >= SEEDS_MAX {
                 self.logged.clear();
             }
@@ -185,7 +185,7 @@ impl<'a> Applicant<'a> {
     }
 }
 
-/// The certificate must be for our key and signed by the CA that the token names.
+/// Checks that the certificate is for our key and is signed by the CA that the token names.
 fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
     let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
     if pki::ca_digest(&admitted.ca) != token.ca_digest {

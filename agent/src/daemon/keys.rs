@@ -14,8 +14,8 @@ use crate::{
 use futures_lite::future::or;
 use std::{sync::Arc, time::Duration};
 
-/// How often to check whether the certificate must be renewed. A certificate is valid for 30 days. Each pause is a random fraction of this
-/// interval, so that nodes that were created together do not all renew at the same time.
+/// How often to check whether the certificate must be renewed. A certificate is valid for 30 days. The actual pause is a random fraction of
+/// this interval, so that nodes that were created together do not all renew at the same time.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// The wait after the first failed renewal. It is short, because the process may have just started and may not know the leader yet.
 const RETRY_MIN: Duration = Duration::from_secs(1);
@@ -34,7 +34,7 @@ pub enum KeysError {
 pub struct Keys {
     pub files: KeyFiles,
     pub trust: Arc<Trust>,
-    /// Wakes the renewal loop, because the certificate may have to be renewed now.
+    /// Wakes the renewal loop when the certificate may need to be renewed.
     due: async_channel::Sender<()>,
     heard_due: async_channel::Receiver<()>,
 }
@@ -48,7 +48,7 @@ impl Keys {
     /// Saves the keyring and uses it from now on. `None` deletes the keyring. The change is durable when this function returns.
     ///
     /// # Errors
-    /// The CA key in the keyring is not this cluster's (then nothing has changed), or the file cannot be written.
+    /// The CA key in the keyring is not this cluster's (in which case nothing is changed), or the file cannot be written.
     pub fn set_keyring(&self, keyring: Option<&Keyring>) -> Result<(), KeysError> {
         self.trust.set_keyring(keyring).map_err(KeysError::Keyring)?;
         Ok(self.files.save_keyring(keyring)?)
@@ -78,7 +78,7 @@ impl Keys {
         }
     }
 
-    /// Renews the certificate whenever it is due, as long as the process lives. Open connections stay open.
+    /// Renews the certificate whenever it is due, for the lifetime of the process. Open connections stay open.
     pub async fn renew_when_due(self, api: Arc<Api>) {
         let mut retry = RETRY_MIN;
         let mut last_reason = String::new();
@@ -108,7 +108,7 @@ impl Keys {
                 async_io::Timer::after(wait.mul_f32(0.5 + pki::random_fraction() / 2.0)).await;
             };
             let called = async {
-                // All nodes learn at about the same time that they must renew. So each waits a random time.
+                // All nodes learn at about the same time that they must renew, so each waits a random time to spread the requests.
                 let _ = self.heard_due.recv().await;
                 async_io::Timer::after(SPREAD.mul_f32(pki::random_fraction())).await;
             };

@@ -1,7 +1,7 @@
 //! Creates a new cluster, with this node as its first member (the code calls this "originate").
 //!
-//! `identity.toml` is written last, and no other node can learn of the cluster before this file exists. So if the process exits before
-//! that, it is safe to start over: the next start keeps only the node's key and creates everything else anew.
+//! `identity.toml` is written last, and no other node can learn of the cluster before this file exists. If the process exits before that,
+//! it is therefore safe to start over: the next attempt keeps only the node's key and creates everything else anew.
 
 use super::{
     config::Config,

@@ -55,7 +55,7 @@ pub struct Pump {
     /// Gets each input before the replica does, and writes to the data dir whatever must survive a restart.
     pub saved: SavedState,
     pub keys: Keys,
-    /// The main loop itself sends the messages for the service manager's watchdog, so that the service manager notices if the loop hangs.
+    /// The main loop sends the watchdog messages itself, so that the service manager notices if the loop hangs.
     pub service_manager: Option<ServiceManager>,
 }
 
@@ -73,9 +73,9 @@ impl Pump {
                     return ended;
                 }
             }
-            // Setting the timer is expensive, because it wakes the reactor's thread. And each message moves the deadline to a later time.
-            // So set the timer only if the new deadline is earlier than the old one. As a result, the timer sometimes fires too early,
-            // which does no harm.
+            // Each message postpones the deadline, but setting the timer is expensive, because it wakes the reactor's thread. We therefore
+            // set the timer only if the new deadline is earlier than the old one. As a result, the timer sometimes fires too early, which
+            // does no harm.
             let beat = self.service_manager.as_ref().and_then(ServiceManager::deadline).unwrap_or(u64::MAX);
             let deadline = self.clock.instant(self.replica.poll_deadline().min(beat));
             if set_for.is_none_or(|early| deadline < early) {
@@ -86,7 +86,7 @@ impl Pump {
                 (&mut alarm).await;
                 Some(Input::Tick)
             };
-            // Poll the timer first. Otherwise the replica would get no `Tick` while very many inputs arrive.
+            // Poll the timer first. Otherwise the replica would get no `Tick` during a flood of inputs.
             let Some(first) = futures_lite::future::or(tick, self.inbox.next()).await else {
                 return Ended { failed: true, why: "all drivers have stopped".into() };
             };

@@ -1,8 +1,8 @@
 //! `discod __door SOCKET`: copies stdin to a node's control socket, and the node's answers to stdout.
 //!
 //! This is how `disco` reaches a node over SSH. The control socket admits only root and the daemon's user. SSH's own socket forwarding does
-//! not work here, because sshd connects to the socket as the user who logged in. Do not rename `__door`, because a `disco` from another
-//! release may run this command.
+//! not work here, because sshd connects to the socket as the user who logged in. Do not rename `__door`, because other releases of `disco`
+//! call this command by that name.
 
 use std::{
     ffi::OsString,

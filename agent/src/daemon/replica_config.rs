@@ -20,7 +20,7 @@ use crate::{
 };
 use std::path::Path;
 
-/// `trust` must have the node's certificate already. `advertised`: where other nodes reach this node.
+/// The node's certificate must already be installed in `trust`. `advertised`: where other nodes reach this node.
 ///
 /// # Errors
 /// This node originates a cluster from an image, and the image cannot be read.
@@ -64,8 +64,8 @@ pub fn replica_config(
     })
 }
 
-/// Which Unix users this node's tasks run as. A runner can give each service its own user only if the runner runs as root. `disco` installs
-/// such a runner on each machine, but earlier releases did not install one.
+/// Which Unix users this node's tasks run as. A runner can give each service its own user only if it has root privileges. `disco` installs
+/// such a runner on each machine, but earlier releases of `disco` did not.
 fn task_users(config: &Config) -> TaskUsers {
     let is_installed = || config.data_dir == Path::new(unit::DATA_DIR) && Path::new(unit::UNIT_FOLDER).join(unit::UNIT).exists();
     match &config.runner {

@@ -112,7 +112,7 @@ enum RunError {
     Replica(String, #[source] replica::StartError),
     #[error(transparent)]
     Listen(#[from] ListenError),
-    #[error("cannot find out which program to run")]
+    #[error("cannot determine which program to run")]
     Programs(#[source] io::Error),
     #[error("cannot read the records of tasks in {0}")]
     Tasks(String, #[source] io::Error),
@@ -130,7 +130,7 @@ impl RunError {
     fn hint(&self) -> Option<String> {
         match self {
             RunError::Config(error) => error.hint(),
-            RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or give this one another --data-dir".into()),
+            RunError::DataDir(DataDirError::InUse { .. }) => Some("stop it first, or use a different --data-dir".into()),
             RunError::NoCluster(_) => Some("set `originate = true`, or `seeds` and `token` (from `disco token create`)".into()),
             RunError::Origin(OriginError::Store(StoreError::Unexpected { .. }))
             | RunError::Join(JoinError::Store(StoreError::Unexpected { .. })) => {
@@ -184,7 +184,7 @@ fn print_error(error: &RunError) -> ExitCode {
 }
 
 fn live(config: Config, build: Build) -> Result<(), RunError> {
-    // Lock the data dir before the fork. If another daemon holds the lock, the foreground process can then still report the error to its
+    // Lock the data dir before the fork. If another daemon holds the lock, the foreground process can still report the error to its
     // caller. The child inherits the lock.
     let mut data_dir = DataDir::open(&config.data_dir)?;
     if config.detach {
@@ -228,7 +228,7 @@ async fn node(config: Config, data_dir: DataDir, signals_fd: File, spawner: Spaw
     }
 }
 
-/// Reads the identity from disk. If there is none, joins or originates a cluster.
+/// Reads the identity from disk. If there is no identity yet, joins or originates a cluster.
 async fn identity_or_new(data_dir: &DataDir, config: &Config, advertised: String, spawner: Spawner) -> Result<Identity, RunError> {
     if let Some(identity) = data_dir.identity()? {
         return Ok(identity);
@@ -264,7 +264,7 @@ async fn read_lists(lists: Vec<String>, handle: ReplicaHandle) {
 
 /// A node that belongs to a cluster. It runs until the process ends.
 ///
-/// The parts are boxed, and a separate function (`begin`) creates them, to save stack memory. Each poll of a future reserves stack space
+/// To save stack memory, the parts are boxed and are created in a separate function (`begin`). Each poll of a future reserves stack space
 /// for all its locals, even for those that it needs only at its start, and touches every page of that space. This used to cost 0.3 MB that
 /// was never returned to the kernel.
 struct RunningNode {
@@ -275,7 +275,7 @@ struct RunningNode {
 impl RunningNode {
     async fn live(self) -> Ended {
         let ended = self.ended.await;
-        log::info!("the node stops: {}", ended.why);
+        log::info!("the node is stopping: {}", ended.why);
         async_io::Timer::after(LAST_REPLIES_WAIT).await;
         for task in self.background {
             task.cancel().await;
@@ -300,7 +300,7 @@ fn begin(
     let unusable = |error| RunError::Certificate(data_dir.path().display().to_string(), error);
     keys.trust.install_all(&certificates, &key, known).map_err(unusable)?;
     check_certificate(&keys.trust, &identity)?;
-    // Opening the store writes to it. So read the node's key and certificates first: if they are damaged, the store stays untouched.
+    // Opening the store writes to it, so we read the key and the certificates first. If they are damaged, the store stays untouched.
     let store_path = data_dir.file("store.redb");
     let mut store = Store::open(&store_path, Expect::Existing)?;
     let restored = store.load();
@@ -384,8 +384,8 @@ fn begin(
     let store = store::spawn(store, Box::new(completion)).map_err(|error| RunError::System("start the store's thread", error))?;
 
     if program.store.trial().is_none() {
-        // An administrator may have replaced the program while the node was not running. Then the runner must switch to the new program,
-        // too.
+        // An administrator may have replaced the program while the node was not running. In that case, the runner must switch to the new
+        // program, too.
         let (runner, programs) = (runtime.runner.clone(), program.store.clone());
         spawner.0.spawn(async move { runner.renew(&programs).await }).detach();
     }
@@ -404,7 +404,7 @@ fn begin(
     let pump =
         Pump { replica, clock, inbox, handle, peers, store, provider, runtime, links, ingress, script, api, saved, keys, service_manager };
     let pumped = pump.run();
-    // Combine these futures instead of spawning them on the executor, because they hold values that must stay on one thread.
+    // These futures hold values that must stay on one thread, so we combine them instead of spawning them on the executor.
     let ended = or(or(pumped.boxed_local(), served.boxed_local()), scripted.boxed_local()).boxed_local();
     Ok(RunningNode { ended, background })
 }
@@ -461,7 +461,7 @@ fn check_certificate(trust: &Trust, identity: &Identity) -> Result<(), RunError>
     Err(RunError::Mixed { shown: shown.subject, in_cluster: shown.cluster, node: identity.node, cluster: identity.cluster })
 }
 
-/// SIGTERM and SIGINT ask the replica to hand over leadership and stop. If one of them arrives a second time, the process ends at once.
+/// SIGTERM and SIGINT ask the replica to hand over leadership and stop. A second such signal ends the process at once.
 /// SIGHUP reloads the log filter and runs the script again.
 async fn handle_signals(signals: Signals, handle: ReplicaHandle, config: Config, programs: ProgramStore) {
     let mut asked = false;

@@ -1,7 +1,8 @@
 //! `discod runner`: the process that runs a node's tasks. It is started by the service manager or the daemon, not by users.
 //!
 //! `discod runner --end FOLDER` ends all tasks that are recorded in FOLDER. `discod runner --renew SOCKET` makes the runner that listens at
-//! SOCKET switch to this executable, while its tasks keep running. Only a user with the same rights as the runner may request this switch.
+//! SOCKET switch to this executable, while its tasks keep running. Only a user who has the same privileges as the runner may request this
+//! switch.
 
 use super::{
     detach::{Detached, detach},
@@ -29,7 +30,7 @@ use std::{
     time::Duration,
 };
 
-/// How long tasks may take to end before they are killed.
+/// How long tasks are given to exit before they are killed.
 const END_PATIENCE: Duration = Duration::from_secs(10);
 
 /// `arguments`: the arguments after the word `runner`. If the daemon starts the runner, the runner goes to the background as soon as its
@@ -69,7 +70,7 @@ fn replace(socket: &Path) -> ExitCode {
             ExitCode::SUCCESS
         }
         Err(error) => {
-            eprintln!("error: the process that runs the tasks does not have this program\n  caused by: {error}");
+            eprintln!("error: cannot switch the process that runs the tasks to this program\n  caused by: {error}");
             ExitCode::from(2)
         }
     }
@@ -113,7 +114,7 @@ fn live((setting, inherited): (Setting, Option<Inherited>)) -> io::Result<()> {
 /// Creates the socket and, if the daemon started this process, forks into the background. `None`: this process must exit, because another
 /// process does the work.
 fn begin(setting: Setting) -> io::Result<Option<Prepared>> {
-    // The runner runs for a long time, so it must not keep open files that it inherited from the process that started it.
+    // The runner runs for a long time, so it must close the file descriptors that it inherited from its parent.
     syscall::close_descriptors_from(3)?;
     let record = setting.folder.join(RUNNER_PID);
     let is_service = matches!(setting.starter, Starter::ServiceManager { .. });

@@ -1,5 +1,5 @@
-//! Saves the data that must survive a restart, apart from the keys and the store: the node's identity, the addresses of the managers, and
-//! the last orders for this node's tasks. If saving fails, the node logs the error and continues.
+//! Saves data that must survive a restart: the node's identity, the addresses of the managers, and the last orders for this node's tasks.
+//! (The keys and the store are saved elsewhere.) If saving fails, the node logs the error and continues.
 
 use super::data_dir::{DataDir, DataDirError, Identity};
 use crate::{
@@ -71,7 +71,7 @@ impl SavedState {
     fn originated(&mut self) {
         self.identity.originating = false;
         if let Err(error) = self.data_dir.save_identity(&self.identity) {
-            // Not fatal: the store contains the member id. The next start finds it there and writes the identity again.
+            // Not fatal: the store contains the member id. At its next start, the node finds the id there and writes the identity again.
             log::error!("{error}");
         }
     }

@@ -2,7 +2,7 @@
 //! `https` URL of a list of further seeds.
 //!
 //! A list has one seed per line; `#` starts a comment. A node that wants to join reads the list again each time it contacts the seeds, so
-//! the list may change meanwhile. An unreadable list is not an error: the other seeds may be enough.
+//! it picks up changes to the list. An unreadable list is not an error: the other seeds may be enough.
 
 use super::config::seed_address;
 use crate::{
@@ -14,7 +14,7 @@ use ureq::tls::TlsConfig;
 
 const FETCH_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Whether a seed is a list, not an address.
+/// Whether a seed is the URL of a list rather than an address.
 pub fn is_list(seed: &str) -> bool {
     seed.contains("://")
 }

@@ -21,8 +21,8 @@ pub struct Server {
 }
 
 impl Server {
-    /// Listens on both sockets. Callers can connect, but get no answer before `serve` runs. The server calls `free_memory` to check whether
-    /// the node has enough memory to accept more work.
+    /// Listens on both sockets. Callers can then connect, but get no answer until `serve` runs. The server calls `free_memory` to check
+    /// whether the node has enough memory to accept more work.
     ///
     /// # Errors
     /// The port is in use, or the socket's file cannot be created.

@@ -21,8 +21,8 @@ impl ServiceManager {
         Some(ServiceManager { socket, pulse: limit_us.map(|us| Pulse::new(us / 1000, now_ms)) })
     }
 
-    /// Reports that the node is listening. Also resets the watchdog's timer, because after an upgrade, part of the watchdog's time limit
-    /// may have passed while the previous program shut down.
+    /// Reports that the node is listening. Also resets the watchdog's timer, because during an upgrade the previous program may have used
+    /// up part of the time limit while shutting down.
     pub fn ready(&self) {
         if let Err(error) = self.send(b"READY=1\nWATCHDOG=1") {
             log::warn!("cannot tell the service manager that this node is ready: {error}");

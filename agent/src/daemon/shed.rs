@@ -21,8 +21,8 @@ struct Seen {
     at: Option<Instant>,
 }
 
-/// Returns the function that the server calls before it accepts new work. Without a memory limit, there is always enough memory. Each check
-/// reads the limit again, because it may change.
+/// Returns the function that the server calls before it accepts new work. If no memory limit is set, the function always reports enough
+/// memory. Each check reads the limit again, because the limit can change.
 pub fn room(script: Script) -> CheckFreeMemory {
     let Some(caps) = Caps::find() else { return CheckFreeMemory::default() };
     let seen = Mutex::new(Seen { pressure: MemoryPressure::Low, at: None });

@@ -48,7 +48,7 @@ impl Filter {
         Some(filter)
     }
 
-    /// The filter in `DISCO_LOG`. The default filter if the variable is missing or invalid.
+    /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or invalid.
     pub fn from_environment() -> Filter {
         std::env::var("DISCO_LOG").ok().and_then(|text| Filter::parse(&text)).unwrap_or_default()
     }
@@ -148,7 +148,8 @@ const PIPE_BYTES: usize = 4096;
 /// Writes as much as possible to stderr without blocking. Returns false if nothing could be written.
 fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     let mut stderr = io::stderr();
-    // If stderr is a file, write the whole line with one call. With O_APPEND, the lines of two processes then do not mix.
+    // If stderr is a file, write the whole line with one call. Together with O_APPEND, this keeps the lines of two processes from being
+    // interleaved.
     let piece_bytes = if into_file { bytes.len().max(1) } else { PIPE_BYTES };
     for (number, piece) in bytes.chunks(piece_bytes).enumerate() {
         let takes_more = syscall::poll([Some((stderr.as_fd(), Ready::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
@@ -166,7 +167,7 @@ fn is_file() -> bool {
     io::stderr().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata()).is_ok_and(|metadata| metadata.is_file())
 }
 
-/// Appends one line in the format that the top of this file shows.
+/// Appends one line in the format shown at the top of this file.
 fn line(out: &mut String, wall_ms: u64, level: Level, target: &str, text: &str, colour: bool) {
     let (on, off) = match level {
         Level::Error if colour => ("\x1b[31m", "\x1b[0m"),
@@ -188,7 +189,7 @@ fn line(out: &mut String, wall_ms: u64, level: Level, target: &str, text: &str, 
     out.push('\n');
 }
 
-/// Milliseconds since 1970 as RFC 3339 in UTC.
+/// A time in milliseconds since 1970, displayed in RFC 3339 format in UTC.
 struct Stamp(u64);
 
 impl std::fmt::Display for Stamp {
@@ -299,7 +300,7 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(flow.admit(1), None);
         }
-        assert_eq!(flow.admit(1000), Some(10), "after a second, a line is written again, with the number of dropped lines");
+        assert_eq!(flow.admit(1000), Some(10), "after a second, a line should pass and report the dropped lines");
         assert_eq!(flow.admit(1000), Some(0));
     }
 }

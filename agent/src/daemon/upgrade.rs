@@ -13,9 +13,9 @@ pub struct Program {
     pub build: Build,
 }
 
-/// The service manager always starts the installed program, but an upgrade may have chosen another program since. In that case, this
-/// function replaces the process with the chosen program (execve(2)). It returns only if the chosen program is already running or cannot be
-/// started.
+/// The service manager always starts the installed program, but a later upgrade may have chosen another program. In that case, this
+/// function replaces the process with the chosen program (execve(2)). It returns only if this process is already running the chosen
+/// program, or if that program cannot be started.
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.

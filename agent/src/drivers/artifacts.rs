@@ -2,8 +2,8 @@
 //! (in `programs/` in the data dir), and the programs for other architectures (in `artifacts/` in the data dir).
 //!
 //! A program's name is its SHA-256, so it does not matter which of these places the file comes from. The installer gives a program its
-//! final name only once the file is complete and its digest is correct. The running program is read from `/proc/self/exe`, which stays the
-//! same when the file on disk is replaced.
+//! final name only once the file is complete and its digest is correct. The running program is read from `/proc/self/exe`, which still
+//! refers to that program even if the file on disk is replaced.
 
 use crate::drivers::{helpers, plain_file};
 use async_channel::Receiver;

@@ -1,4 +1,4 @@
-//! Reads the memory limits of this process, and the current usage, from its control groups (cgroup v2).
+//! Reads memory limits and current memory usage from the control groups (cgroup v2) of this process.
 //!
 //! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up to the root imposes its own
 //! `memory.max`, which may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
@@ -34,7 +34,7 @@ impl Caps {
     }
 }
 
-/// Reads a number from a group's file. `None` for `max`, which means no limit.
+/// Reads a number from a group's file. Returns `None` if the file contains `max`, which means no limit.
 fn number(group: &Path, file: &str) -> Option<u64> {
     fs::read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }

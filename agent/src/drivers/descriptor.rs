@@ -13,7 +13,7 @@ use std::{
     },
 };
 
-/// Sends one byte with the descriptor.
+/// Sends the descriptor, attached to a single byte of data.
 ///
 /// # Errors
 /// The other process is gone.
@@ -25,7 +25,7 @@ pub async fn send(through: &Async<UnixStream>, descriptor: impl AsFd) -> io::Res
 /// connection.
 ///
 /// # Errors
-/// The other process is gone, or does not read.
+/// The other process is gone, or is not reading from the socket.
 pub async fn send_with(through: &Async<UnixStream>, descriptor: impl AsFd, bytes: &[u8]) -> io::Result<()> {
     let send = |stream: &UnixStream| {
         let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];

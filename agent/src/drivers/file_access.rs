@@ -1,4 +1,4 @@
-//! Finds the files that a service could not use any more if it ran as another Unix user.
+//! Finds the files to which a service would lose access if it ran as another Unix user.
 
 use super::helpers;
 use futures_lite::FutureExt;
@@ -17,8 +17,8 @@ const SEARCH: u32 = 0o001;
 const WRITE: u32 = 0o002;
 const READ: u32 = 0o004;
 
-/// Finds the files in `paths` that this process can read or write but an unrelated Unix user cannot. Returns a message that lists them for
-/// the user. The message is empty if there are no such files, if the disk does not answer in time, or if another call of this function is
+/// Finds the files in `paths` that this process can read or write but an unrelated Unix user cannot. Returns a human-readable message that
+/// lists them. The message is empty if there are no such files, if the disk does not answer in time, or if another call of this function is
 /// still running. Access control lists are not considered.
 pub async fn lost(paths: Vec<String>) -> String {
     // Run only one check at a time. If the disk hangs, further checks would block all helper threads, which other work needs.
@@ -49,7 +49,7 @@ fn lost_to_others(paths: &[String]) -> String {
     [part("read", &read), part("write to", &write)].into_iter().flatten().collect::<Vec<_>>().join(", or ")
 }
 
-/// Whether every user has this permission for a file, and may enter all of its parent folders.
+/// Whether all users have this permission for the file and can enter all of its parent folders.
 fn is_open(path: &Path, permission: u32) -> bool {
     let Ok(path) = fs::canonicalize(path) else { return false };
     let has = |path: &Path, permission| fs::metadata(path).is_ok_and(|about| about.permissions().mode() & permission != 0);
@@ -76,6 +76,6 @@ mod tests {
         assert_eq!(lost_to_others(&all), format!("read {private}, or write to {shown}"));
         assert_eq!(lost_to_others(std::slice::from_ref(&open)), "");
         fs::set_permissions(folder.path(), Permissions::from_mode(0o700)).expect("this test made it");
-        assert_eq!(lost_to_others(std::slice::from_ref(&open)), format!("read {open}"), "nobody else may enter the folder");
+        assert_eq!(lost_to_others(std::slice::from_ref(&open)), format!("read {open}"), "a private folder should hide its files");
     }
 }

@@ -1,7 +1,7 @@
 //! Runs blocking work (starting processes, listing folders) on helper threads. The threads end when there is no more work.
 //!
-//! We do not use `smol::unblock`: it keeps its threads for ever, and each wakes up twice a second to check for work. These wake-ups alone
-//! would use half of the wake-up budget of an idle Raft follower.
+//! We do not use `smol::unblock`: it keeps its threads for ever, and each thread wakes up twice a second to check for work. These wake-ups
+//! alone would use half of the wake-up budget of an idle Raft follower.
 
 use futures_lite::FutureExt;
 use std::{
@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-/// Maximum number of threads. More work waits in the queue.
+/// Maximum number of threads. When all are busy, further work waits in the queue.
 const THREADS_MAX: usize = 16;
 /// The stack size of a helper thread. The unused part of a stack takes no physical memory.
 const STACK_BYTES: usize = 512 * 1024;
@@ -28,8 +28,8 @@ struct Pool {
 
 static POOL: Mutex<Pool> = Mutex::new(Pool { queue: VecDeque::new(), threads: 0 });
 
-/// Runs `work` on a helper thread, even if the future is never polled. The work waits only while all threads are busy or no thread can be
-/// started. It never runs on the calling thread, because it would block everything else there.
+/// Runs `work` on a helper thread, even if the future is never polled. The work is delayed only if all threads are busy or no thread can be
+/// started. It never runs on the calling thread, because that would block everything else there.
 ///
 /// # Panics
 /// If `work` panics.
@@ -77,7 +77,7 @@ fn start(mut pool: MutexGuard<'static, Pool>) -> bool {
         log::warn!("cannot start a thread, so its work is delayed: {error}");
         let mut pool = self::pool();
         pool.threads -= 1;
-        // A thread that is still running will take the job: they end only when the queue is empty.
+        // A thread that is still running will take the job, because threads end only when the queue is empty.
         return pool.threads > 0;
     }
     true

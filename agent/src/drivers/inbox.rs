@@ -84,7 +84,7 @@ impl ReplicaHandle {
         self.put(|ticket| Input::Request { ticket, principal, request }).await
     }
 
-    /// The secrets that a task of this node gets.
+    /// Returns the secrets for a task on this node.
     ///
     /// # Errors
     /// The replica cannot answer now.
@@ -207,7 +207,7 @@ mod tests {
             let (answer, ()) = zip(handle.ask(Principal::Admin, read()), replica).await;
             assert_eq!(answer, Answer::Busy);
         });
-        assert!(inbox.try_next().is_none(), "an answered request is not cancelled");
+        assert!(inbox.try_next().is_none(), "an answered request should not be cancelled");
     }
 
     #[test]
@@ -216,7 +216,7 @@ mod tests {
         block_on(async {
             assert!(poll_once(handle.ask(Principal::Admin, read())).await.is_none());
         });
-        let cancelled = inbox.try_next().expect("the cancellation has arrived");
+        let cancelled = inbox.try_next().expect("a cancellation should have arrived");
         assert!(matches!(cancelled, Input::Cancelled { ticket: Ticket(1) }));
     }
 

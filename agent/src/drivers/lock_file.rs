@@ -11,7 +11,7 @@ use std::{
 
 #[derive(Debug, thiserror::Error)]
 pub enum LockError {
-    /// Another process holds the lock. Until it calls [`write_pid`], `pid` is empty or is the id of an earlier holder.
+    /// Another process holds the lock. Until that process calls [`write_pid`], `pid` is empty or is the id of an earlier holder.
     #[error("process {pid} holds it")]
     Held { pid: String },
     #[error(transparent)]

@@ -13,7 +13,7 @@ pub fn name() -> String {
     if name.is_empty() { "node".into() } else { name }
 }
 
-/// Processors this process may use.
+/// The number of processors that this process may use.
 pub fn cpus() -> u32 {
     thread::available_parallelism().map_or(1, |n| u32::try_from(n.get()).unwrap_or(u32::MAX))
 }
@@ -39,7 +39,7 @@ fn memory_field(name: &str) -> u64 {
 /// The processor time that this machine has used since it booted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Busy {
-    /// All processors of the machine. This process may be allowed to use fewer: see [`cpus`].
+    /// The number of processors in the machine. This process may be allowed to use fewer: see [`cpus`].
     pub cpus: u32,
     /// The busy time, summed over all processors, in microseconds.
     pub busy_us: u64,

@@ -16,7 +16,8 @@ use std::{
 /// # Errors
 /// `/proc/self` cannot be read.
 pub(super) fn of_own_binary() -> io::Result<&'static [Range<usize>]> {
-    // The ranges never change. Look them up only once, because `release_code_pages` splits them, which makes the list of mappings long.
+    // The ranges never change. Look them up only once, because `release_code_pages` splits them, which makes the kernel's list of mappings
+    // long.
     static KNOWN: OnceLock<Vec<Range<usize>>> = OnceLock::new();
     match KNOWN.get() {
         Some(known) => Ok(known),

@@ -19,7 +19,7 @@ pub async fn post(notice: Notice) -> Result<(), String> {
 }
 
 fn send(url: &str, body: &Value) -> Result<(), String> {
-    // A redirect would turn the POST into a GET, which sends nothing.
+    // Follow no redirects, because a redirect would turn the POST into a GET without the notice.
     let config = ureq::Agent::config_builder().timeout_global(Some(ANSWER_WITHIN)).max_redirects(0).http_status_as_error(false);
     let request = config.user_agent("disco").build().new_agent().post(url).content_type("application/json");
     let answer = request.send(body.to_string()).map_err(|error| error.to_string().replace(url, &shown(url)))?;

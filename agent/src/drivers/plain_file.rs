@@ -1,7 +1,7 @@
 //! Opens files in folders that tasks can write to.
 //!
-//! A task may have replaced a file with something else. Opening a FIFO waits for its other end, possibly for ever, so these
-//! functions never wait, and refuse everything that is not a regular file.
+//! A task may have replaced a file with something else. If that is a FIFO, a normal open(2) would wait for its other end, possibly for
+//! ever. So these functions open files without blocking, and refuse everything that is not a regular file.
 
 use super::syscall::O_NONBLOCK;
 use std::{

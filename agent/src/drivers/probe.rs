@@ -29,7 +29,7 @@ pub fn spawn_new(command: &mut Command) -> io::Result<Child> {
     }
 }
 
-/// Runs a program with these arguments and returns its standard output. The program must end soon.
+/// Runs a program with these arguments and returns its standard output. Kills the program if it does not end within `ANSWERS_WITHIN`.
 ///
 /// # Errors
 /// `InvalidInput`: the program does not run on this machine, does not know the arguments, or hangs. The error's text is meant for the user.

@@ -1,7 +1,7 @@
-//! Identifies a process by a record in a file, even if it is not our child. Also replaces files atomically.
+//! Identifies a process, even one that is not our child, by a record in a file. Also replaces files atomically.
 //!
-//! A pid alone does not identify a process for long, because the kernel reuses it. Together with the process's start time
-//! and the id of the boot, it is unique for ever.
+//! A pid alone does not identify a process for long, because the kernel reuses it. The combination of the pid, the process's start time and
+//! the boot id is never reused.
 
 use super::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
 use std::{
@@ -96,7 +96,7 @@ impl ProcessRecord {
     /// Sends SIGTERM, waits up to `timeout`, then sends SIGKILL. After `Ok`, the process has ended.
     ///
     /// # Errors
-    /// This process may not signal it, or it still runs after SIGKILL.
+    /// We lack the permission to signal the process, or it still runs after SIGKILL.
     pub fn end(&self, timeout: Duration) -> io::Result<Ended> {
         let Some(process) = self.hold()? else { return Ok(Ended::WasGone) };
         if !process.signal(SIGTERM)? || process.wait(timeout)? {
@@ -113,7 +113,7 @@ impl ProcessRecord {
     /// Sends SIGTERM and does not wait.
     ///
     /// # Errors
-    /// This process may not signal it.
+    /// We lack the permission to signal the process.
     pub fn ask_to_end(&self) -> io::Result<()> {
         self.hold()?.map_or(Ok(()), |process| process.signal(SIGTERM).map(|_| ()))
     }
@@ -129,8 +129,8 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
 }
 
 /// Replaces this process with another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
-/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed. This process can
-/// then continue.
+/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed, in which case this
+/// process can continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise end a working program.
     syscall::end_after(within_s);
@@ -170,8 +170,8 @@ fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
     stat.get(stat.rfind(')')? + 2..)?.split(' ').nth(field)?.parse().ok()
 }
 
-/// Kills all processes of a session. Does not kill `leader` itself. `leader` must be this process or a child that is not reaped yet;
-/// otherwise its id could belong to another session. Also does not kill processes that have started their own session.
+/// Kills all processes of a session except `leader` itself. Processes that have started their own session are not affected. `leader` must
+/// be this process or a child that is not reaped yet; otherwise its id could belong to another session.
 pub fn end_session(leader: u32) {
     // Repeat the search, because a process may fork while we search.
     for _ in 0..SEARCHES_MAX {
@@ -224,7 +224,7 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// different temporary paths.
 ///
 /// # Errors
-/// As `replace`. The unfinished file may be left.
+/// As `replace`. The unfinished file may be left behind.
 pub fn replace_through(unfinished: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_new(unfinished, bytes, mode)?.sync_all()?;
     fs::rename(unfinished, path)

@@ -53,7 +53,7 @@ struct Shared {
     /// Whether the running program must restart after it has stopped its work.
     starts_again: AtomicBool,
     commands_known: u32,
-    /// Counts the files that were written, so that each unfinished file has its own name.
+    /// Counts the files written so far, so that each unfinished file has its own name.
     writes: AtomicU32,
 }
 
@@ -164,9 +164,9 @@ impl ProgramStore {
         Ok(Some(start).filter(|start| start.program != own.as_str()))
     }
 
-    /// Must be called when this process is asked to end. After that, no other program starts in this process. This also cancels a trial
-    /// that has not begun yet. Otherwise the trial would begin at the next start, when the administrator who requested it may no longer be
-    /// available to confirm it.
+    /// Must be called when this process is asked to end. After the call, no other program starts in this process. The call also cancels a
+    /// trial that has not begun yet. Otherwise the trial would begin at the next start, when the administrator who requested it may no
+    /// longer be available to confirm it.
     pub fn stay(&self) {
         self.0.restarts.store(false, Ordering::Relaxed);
         self.0.starts_again.store(false, Ordering::Relaxed);
@@ -179,7 +179,7 @@ impl ProgramStore {
         }
     }
 
-    /// Requests that the running program restart, with the same process id, after it has stopped its work.
+    /// Requests a restart of the running program once it has stopped its work. The process keeps its id.
     pub fn start_again(&self) {
         self.0.starts_again.store(true, Ordering::Relaxed);
     }
@@ -249,7 +249,7 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Ends the trial successfully: the running program works.
+    /// Confirms that the running program works, which ends its trial.
     ///
     /// # Errors
     /// The record cannot be written. The trial then continues.
@@ -285,8 +285,8 @@ impl ProgramStore {
         Digest::of_file(&self.path(program)).is_ok_and(|found| found.as_str() == program)
     }
 
-    /// Receives a program of `length` bytes. It gets its final name only if it is complete. The caller must receive only one program at a
-    /// time.
+    /// Receives a program of `length` bytes. The file gets its final name only if it is complete. The caller must not receive several
+    /// programs at the same time.
     ///
     /// # Errors
     /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little disk space would remain. Other errors: a

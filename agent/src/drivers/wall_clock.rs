@@ -7,7 +7,7 @@ use std::{
     time::{SystemTime, UNIX_EPOCH},
 };
 
-/// Milliseconds since 1970 by this machine's clock, which may be wrong. 0 if the clock is set before 1970.
+/// Milliseconds since 1970 according to this machine's clock, which may be wrong. Returns 0 if the clock shows a time before 1970.
 pub fn wall_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     u64::try_from(since.as_millis()).unwrap_or(u64::MAX)
@@ -19,7 +19,7 @@ pub fn zone_rule() -> String {
     rule_of(&env::var("TZ").unwrap_or_else(|_| "/etc/localtime".into()))
 }
 
-/// `zone`: a name, a path or a rule. The file of a time zone has the rule in its last line (RFC 9636).
+/// Returns the rule for `zone`, which is a name, a path or a rule. In a time zone file, the rule is the last line (RFC 9636).
 fn rule_of(zone: &str) -> String {
     let file = fs::read(Path::new("/usr/share/zoneinfo").join(zone.trim_start_matches(':'))).unwrap_or_else(|_| zone.into());
     let rule = String::from_utf8_lossy(file.trim_ascii_end().rsplit(|byte| *byte == b'\n').next().unwrap_or_default());

@@ -31,7 +31,7 @@ enum Fault {
     Slow,
 }
 
-/// The current fault, and a text that selects the requests to which it applies. The text must occur in the request's first line.
+/// A search string and the current fault. The fault applies to each request whose first line contains the string.
 static FAULT: Mutex<Option<(&str, Fault)>> = Mutex::new(None);
 
 /// Starts the proxy. Pebble builds its URLs from the header `Host`, so the URLs in its answers point to the proxy, and all later requests
@@ -107,7 +107,8 @@ fn only_a_refusal_ends_an_order_and_nothing_is_issued_twice() {
     };
     let go_on = CertificateCall::Continue { name: name.clone(), authority, account, url, key: Some(key), dns: None };
 
-    // "refused" ends the order, and counts towards the leader's limits on failed orders. After "again", the leader repeats the same step.
+    // The outcome "refused" ends the order, and counts towards the leader's limits on failed orders. After "again", the leader repeats the
+    // same step.
     for (call, path, fault, wanted) in [
         (&order, "/order-plz", Fault::Problem(403, "rejectedIdentifier"), ("refused", None)),
         (&order, "/order-plz", Fault::Problem(429, "rateLimited"), ("refused", Some(600_000))),

@@ -62,8 +62,8 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
-/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log,
-/// so that the next leader repeats the step.
+/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log.
+/// The next leader then repeats the step.
 #[test]
 fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let names: Vec<String> = (0..15).map(|n| format!("n{n}.example.org")).collect();
@@ -120,10 +120,10 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
             })
         };
         let chain = issued();
-        assert_eq!(issued(), chain, "the next leader gets the same certificate");
+        assert_eq!(issued(), chain, "the next leader must get the same certificate");
         assert!(is_accepted(&issuer, &chain, &order.0) && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
     }
-    assert_eq!(pebble.issued(), names.len(), "no certificate is issued twice");
+    assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
 }
 
 /// For a wildcard name, authorities accept only a DNS record as proof of ownership.
@@ -139,7 +139,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
-    // This closure replaces the DNS function that cluster.js would provide.
+    // The closure `script` stands in for the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {
         let arguments = expression.strip_prefix("cluster.set_text(").and_then(|rest| rest.strip_suffix(')')).expect("it sets a text");
@@ -183,5 +183,5 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     assert!(is_accepted(&issuer, &chain, "www.example.org") && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
     let set = set.into_inner();
     assert_eq!(set.first(), Some(&("_acme-challenge.example.org".to_owned(), 1)));
-    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record is removed when it is not needed any more");
+    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record must be removed afterwards");
 }

@@ -1,7 +1,7 @@
-//! Runs pebble, the certificate authority that Let's Encrypt provides for tests, in separate network and mount namespaces.
+//! Runs pebble (Let's Encrypt's certificate authority for tests) in separate network and mount namespaces.
 //!
 //! To check who owns a name, a certificate authority sends a request to port 80 of the name's address. Inside the namespaces, that port is
-//! free, and `/etc/hosts` gives the tests' names the address 127.0.0.1. Pebble uses a DNS server of its own, `pebble-challtestsrv`, in
+//! free, and `/etc/hosts` maps the names used in the tests to 127.0.0.1. Pebble uses a DNS server of its own, `pebble-challtestsrv`, in
 //! which tests can set records. The namespaces have no other network, so no test can ask a real resolver.
 
 use rcgen::{CertifiedKey, generate_simple_self_signed};
@@ -20,8 +20,8 @@ pub const RECORDS: &str = "127.0.0.1:8055";
 /// A certificate lifetime so long that no renewal becomes due during a test.
 pub const LONG_SECS: u64 = 90 * 24 * 3_600;
 
-/// Whether this process is inside the namespaces. If not, runs the test named `test` in a child process inside new namespaces, and panics
-/// if that test fails.
+/// Returns `true` if this process is inside the namespaces. Otherwise runs the test named `test` in a child process inside new namespaces,
+/// and returns `false`. Panics if that test fails.
 pub fn inside(test: &str, names: &[String]) -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -69,7 +69,7 @@ impl Pebble {
             .stderr(log.try_clone().expect("the descriptor can be copied"))
             .spawn()
             .expect("this test needs the program `pebble-challtestsrv`, which comes with `pebble`");
-        // Pebble refuses a fifth of all nonces, because real authorities also refuse some.
+        // Make pebble refuse a fifth of all nonces, because real authorities also refuse some.
         let child = Command::new("pebble")
             .args(["-config", &path("config.json"), "-strict=true", "-dnsserver", DNS])
             .env("PEBBLE_VA_NOSLEEP", "1")
@@ -87,7 +87,7 @@ impl Pebble {
         format!("https://{DIRECTORY}/dir")
     }
 
-    /// Returns, as PEM, the root that pebble's issued certificates chain up to. `None`: pebble does not answer yet.
+    /// Returns the root certificate (PEM) of the certificates that pebble issues. `None`: pebble does not answer yet.
     pub fn issuer(&self) -> Option<String> {
         let root = Certificate::from_pem(self.root.as_bytes()).expect("the certificate is valid");
         let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[root])).build();

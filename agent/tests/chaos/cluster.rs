@@ -1,4 +1,4 @@
-//! The five daemons of the chaos test: starts them, injects faults, and checks when the cluster is healthy again.
+//! Starts the five daemons of the chaos test, injects faults, and detects when the cluster is healthy again.
 
 use crate::{
     NODES,
@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for the cluster to be healthy after the last repair: ten times the duration that docs/figures.md states for an idle machine.
+/// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md reports for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 /// Time limit for one request to one node. A healthy node on a quiet machine answers in milliseconds.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -63,7 +63,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts five nodes with this number of managers, and waits until all tasks run.
+    /// Starts five nodes, `managers` of which are managers, and waits until all tasks run.
     pub fn form(ground: Ground, managers: usize) -> Cluster {
         let mut cluster = Cluster { ground, managers, nodes: Vec::new(), stopped: vec![false; NODES], mounted: Vec::new() };
         cluster.add("originate = true\ncluster_name = \"chaos\"\n");
@@ -260,10 +260,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all managers have applied the same entries, and compares their states. No client may write meanwhile.
+    /// Waits until all managers have applied the same entries, and compares their states. The caller must ensure that no client writes
+    /// during the call.
     ///
     /// # Errors
-    /// Two managers have different states at one index, or they reach no common index within [`HEALTHY_WITHIN`].
+    /// Two managers have different states at the same index, or the managers do not all reach the same index within [`HEALTHY_WITHIN`].
     pub fn agree(&self) -> Result<(), String> {
         let began = Instant::now();
         loop {
@@ -274,7 +275,7 @@ impl Cluster {
             let at = |m: &v1::Member| (m.applied, m.digest);
             for (this, that) in members.iter().zip(members.iter().skip(1)) {
                 if this.applied == that.applied && this.digest != that.digest {
-                    return Err(format!("two states at index {}: {members:?}", this.applied));
+                    return Err(format!("the managers' states differ at index {}: {members:?}", this.applied));
                 }
             }
             if members.len() == self.managers && members.iter().all(|member| at(member) == at(&members[0])) {

@@ -1,5 +1,5 @@
-//! Chooses random faults from a seed. A `Plan` holds the faults of one round. It names their targets by role (leader or follower), because
-//! different runs elect different leaders.
+//! Chooses random faults from a seed. A `Plan` holds the faults of one round. The plan identifies the target nodes by role (leader or
+//! follower), because different runs elect different leaders.
 
 use crate::{
     NODES,
@@ -131,12 +131,12 @@ impl Plan {
         let other = Whom::Follower(if second >= first { second + 1 } else { second });
         let (twice, next, delay_ms) = (rng.below(4) == 0, rng.below(5) as usize, 20 + rng.below(480));
         let mut strikes = vec![Strike { kind, whom, other, delay_ms }];
-        // Sometimes add a second fault, but only if the first one affects a single node. So at least three nodes stay unaffected.
+        // Sometimes add a second fault, but only if the first one affects a single node. That way, at least three nodes stay unaffected.
         let next = [Kind::Kill, Kind::Term, Kind::Stop, Kind::Slow, Kind::FillDisk][next];
         if twice && kind.strikes_one() && next != kind && kinds.contains(&next) {
             strikes.push(Strike { kind: next, whom: other, other: whom, delay_ms });
         }
-        // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations below and above 5 s, and sometimes above
+        // A silent node counts as lost after 5 s, and its tasks move after 10 s. Choose durations on both sides of 5 s, and sometimes above
         // 10 s.
         let long = match rng.below(24) {
             // A lost voter keeps its seat for half a minute. Then a worker takes the seat, if there is one.

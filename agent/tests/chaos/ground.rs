@@ -1,6 +1,6 @@
 //! The network and the disks of the chaos test: each node has its own network namespace, if the machine allows that.
 //!
-//! The test starts itself again inside new network, mount and process namespaces. When the first process in these namespaces ends, the
+//! The test re-executes itself inside new network, mount and process namespaces. When the first process in these namespaces ends, the
 //! kernel ends all other processes there and removes the mounts, so nothing remains on the machine. Inside, a bridge connects the nodes. A
 //! cut link is a filter rule that drops packets without an answer, as if a cable were pulled. Without namespaces the nodes use loopback
 //! addresses. The test then skips the faults that need namespaces, and says so.
@@ -19,14 +19,14 @@ const RELAYED_FROM: usize = NODES - 2;
 /// Mount options for a node's small disk. The disk has just enough space for two copies of the store, which compaction needs.
 const SMALL_DISK: &str = "size=16m,mode=700";
 
-/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside, or if the machine
-/// allows no namespaces.
+/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside them, or if the machine
+/// does not allow namespaces.
 pub fn enter() -> Option<ExitCode> {
     if std::env::var_os(INSIDE).is_some() {
         return None;
     }
     let flags = flags();
-    // Try everything that the test will need.
+    // First check that every feature that the test needs works on this machine.
     let probe =
         "ip link add one type veth peer name two && iptables -t mangle -S && iptables -S && mount -t tmpfs none /run && ip netns add n";
     match unshared(&flags).args(["sh", "-ec", probe]).stdout(Stdio::null()).output() {
@@ -43,7 +43,7 @@ pub fn enter() -> Option<ExitCode> {
         Ok(status) if status.success() => ExitCode::SUCCESS,
         Ok(status) => ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)),
         Err(error) => {
-            eprintln!("error: unshare worked a moment ago and does not now: {error}");
+            eprintln!("error: unshare failed, although it worked a moment ago: {error}");
             ExitCode::from(2)
         }
     })
@@ -54,7 +54,7 @@ fn say_loopback(why: &str) -> Option<ExitCode> {
         eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine does not support: {why}");
         return Some(ExitCode::FAILURE);
     }
-    println!("this machine allows no namespaces, so there are no partitions and no full disks ({why})");
+    println!("this machine allows no namespaces, so the test skips partitions and full disks ({why})");
     None
 }
 
@@ -114,7 +114,7 @@ impl Ground {
         self.namespaces.then(|| Path::new("/run/netns").join(name(node)))
     }
 
-    /// Nodes behind a relay, which can delay their data.
+    /// The nodes that are behind a relay. Only their traffic can be delayed.
     pub fn relayed(&self) -> std::ops::Range<usize> {
         RELAYED_FROM..NODES
     }
@@ -166,8 +166,8 @@ fn node_ip(address: &str) -> String {
     address.split(':').next().expect("split() returns at least one item").to_owned()
 }
 
-/// A loopback network for this process. It begins with 127.1, because other tests use 127.2 to 127.63, and the local provider's instances
-/// use 127.64 and above.
+/// Chooses a loopback subnet for this process. Its addresses begin with 127.1, because other tests use 127.2 to 127.63, and the local
+/// provider's instances use 127.64 and above.
 fn loopback_net() -> String {
     let pid = std::process::id();
     format!("127.1.{}", pid % 256)

@@ -1,7 +1,7 @@
 //! The chaos test: five real daemons are cut off, stopped, killed and slowed down, and their disks are filled.
 //!
 //! `cargo test --test chaos -- [--rounds N] [--minutes M] [--seed N] [--managers 3|5] [--play WORDS]`
-//! With three managers, the other two of the five nodes are workers, and one of them becomes a manager when a manager is lost. With five
+//! With three managers, the other two nodes are workers, and one of these workers is promoted when a manager is lost. With five
 //! managers, which is the default, the test first runs fixed scenarios, called plays (`plays.rs`). In both cases it then runs rounds of
 //! random faults, which are chosen from the seed. After each round, every acknowledged write must exist, the managers' states must be
 //! equal, and the cluster must be healthy in time. The same seed gives the same order of faults, but not the same timing.

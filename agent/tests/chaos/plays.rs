@@ -12,8 +12,8 @@ use crate::{
 };
 use std::time::{Duration, Instant};
 
-/// The longest allowed time without an acknowledged write while a majority exists. This limit and `LOST_WITHIN` are ten times what an idle
-/// machine needs.
+/// While a majority exists, the pause between two acknowledged writes must not exceed this limit. This limit and `LOST_WITHIN` are ten
+/// times what an idle machine needs.
 const PAUSE_MAX: Duration = Duration::from_secs(40);
 /// Time limit for the cluster to report a silent node as lost.
 const LOST_WITHIN: Duration = Duration::from_secs(70);
@@ -62,7 +62,7 @@ pub fn run(cluster: &mut Cluster, writers: &Writers, words: Option<&str>) -> Res
             let seen = look(cluster, writers).map_err(|why| format!("{sentence}: {why}"))?;
             match played {
                 Ok(()) => break seen,
-                Err(why) if attempt == ATTEMPTS => return Err(format!("{sentence}: {why}, {ATTEMPTS} times")),
+                Err(why) if attempt == ATTEMPTS => return Err(format!("{sentence}: {why} (failed {ATTEMPTS} times)")),
                 Err(why) => println!("{sentence}: {why}; trying again"),
             }
             attempt += 1;
@@ -166,7 +166,7 @@ fn a_leader_cut_off(stage: &mut Stage) -> Result<(), String> {
     let set = proto::v1::write_request::Op::KvSet(proto::v1::KvSet { key: key.into(), value: b"new".to_vec() });
     stage.cluster.write(successor, set);
     let answer = wire::value(&stage.cluster.door(old), key, Duration::from_secs(12));
-    assert!(answer.is_err(), "the node that was cut off answered {answer:?}");
+    assert!(answer.is_err(), "the isolated node must not answer, but it returned {answer:?}");
     let names_the_missing = || {
         let stale = wire::status_stale(&stage.cluster.door(old), PATIENCE).ok()?;
         (stale.leader.is_none() && stale.problems.iter().any(|problem| problem.contains("no majority of the 5 managers"))).then_some(())
@@ -199,7 +199,7 @@ fn a_pair_apart(stage: &mut Stage) -> Result<(), String> {
     outlast(Duration::from_secs(6));
     // Pre-vote keeps the cut-off follower from starting an election while the others still hear the leader.
     let seen = (stage.cluster.leader_by(leader), term(stage));
-    if seen == (Some(leader), Some(before)) { Ok(()) } else { Err(format!("leader and term are {seen:?}, not {leader} and {before}")) }
+    if seen == (Some(leader), Some(before)) { Ok(()) } else { Err(format!("expected leader {leader}, term {before}; got {seen:?}")) }
 }
 
 fn a_full_disk(stage: &mut Stage) -> Result<(), String> {
@@ -209,7 +209,7 @@ fn a_full_disk(stage: &mut Stage) -> Result<(), String> {
     let log = stage.cluster.log(full);
     assert!(log.contains("No space left"), "the log does not name the reason:\n{log}");
     stage.writers.until_acknowledged(PAUSE_MAX);
-    // The machine's service manager would start the node again. The disk is still full, so the node must stop again.
+    // Start the node again, as the machine's service manager would. The disk is still full, so the node must stop again.
     stage.cluster.start(full);
     until("the node with the full disk to stop again", HEALTHY_WITHIN, || (!stage.cluster.is_running(full)).then_some(()));
     Ok(())

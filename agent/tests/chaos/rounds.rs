@@ -34,12 +34,12 @@ pub fn play(plan: &Plan, cluster: &mut Cluster, writers: &Writers) -> Result<(St
     let after = cluster.copies();
     // Use the measured duration, not the planned one, because on a busy machine the test repairs the faults later than planned.
     if Plan::leaves_tasks(healed + seen.healthy_after) && after != before {
-        return Err(format!("tasks did not stay as they were: processes {before:?} became {after:?}"));
+        return Err(format!("tasks were restarted or moved: processes {before:?} became {after:?}"));
     }
     Ok((whom, seen))
 }
 
-/// Waits for this time while the writers continue.
+/// Sleeps for `time`. The writers keep writing meanwhile.
 pub fn outlast(time: Duration) {
     let until = Instant::now() + time;
     while let Some(left) = until.checked_duration_since(Instant::now()) {
@@ -57,7 +57,7 @@ pub fn look(cluster: &mut Cluster, writers: &Writers) -> Result<Seen, String> {
     let told = writers.rest()?;
     cluster.agree()?;
     cluster.until_each_task_runs_once()?;
-    // Reading from one node is enough, because `agree` has shown that all have the same state.
+    // Reading from one node is enough, because `agree` has shown that all managers have the same state.
     writers.compare(cluster.leader())?;
     Ok(Seen { told, healthy_after })
 }
@@ -67,7 +67,7 @@ pub struct Summary {
     began: Instant,
     kinds: BTreeMap<&'static str, u64>,
     acknowledged: u64,
-    /// Longest pauses between two acknowledged writes, only from rounds in which a majority stayed connected.
+    /// Each round's longest pause between two acknowledged writes. Only rounds in which a majority stayed connected are included.
     pauses: Vec<Duration>,
     healthy: Vec<Duration>,
 }

@@ -52,7 +52,8 @@ pub fn value(door: &Path, key: &str, within: Duration) -> Result<Option<Vec<u8>>
     }
 }
 
-/// All keys with this prefix, confirmed by a majority. Reads them page by page, so no client may write meanwhile.
+/// All keys with this prefix, confirmed by a majority. The keys are read page by page, so the caller must ensure that no client writes
+/// during the call.
 pub fn keys(door: &Path, prefix: &str, within: Duration) -> Result<Vec<(String, Vec<u8>)>, Status> {
     let mut found: Vec<(String, Vec<u8>)> = Vec::new();
     loop {

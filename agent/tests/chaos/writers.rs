@@ -27,7 +27,7 @@ use std::{
 
 /// Pause between two writes of one writer, so that the disk has time for other work.
 const PACE: Duration = Duration::from_millis(40);
-/// A writer repeats a write after this time without an answer. It is longer than a node's own time limit for a request.
+/// How long a writer waits for an answer before it repeats the write. This is longer than a node's own time limit for a request.
 const REPEAT_AFTER: Duration = Duration::from_secs(13);
 /// Like `REPEAT_AFTER`, but for a writer that can try another node next.
 const KNOCK_ELSEWHERE_AFTER: Duration = Duration::from_secs(3);
@@ -35,7 +35,8 @@ const REFUSED_PAUSE: Duration = Duration::from_millis(20);
 /// Number of keys that a writer keeps in the store. If there are more, the writer deletes its oldest key after each write.
 const KEYS_KEPT: u64 = 500;
 
-/// The keys that were written with an acknowledgement and not deleted since, and the timing of the acknowledgements.
+/// Records the keys that must be in the store (their write was acknowledged, and they have not been deleted since). Also records the timing
+/// of the acknowledgements.
 pub struct Ledger {
     keys: BTreeMap<String, Vec<u8>>,
     acknowledged: u64,
@@ -51,7 +52,7 @@ impl Ledger {
     }
 }
 
-/// The acknowledgements since the last call of [`Writers::resume`].
+/// Statistics about the acknowledgements since the last call to [`Writers::resume`].
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Told {
     pub acknowledged: u64,
@@ -62,7 +63,7 @@ pub struct Told {
 pub struct Writers {
     ledger: Arc<Mutex<Ledger>>,
     resting: Arc<AtomicBool>,
-    /// Number of writers that wait for an answer.
+    /// Number of writers that are waiting for an answer.
     busy: Arc<AtomicUsize>,
     ended: Arc<AtomicBool>,
     threads: Vec<JoinHandle<()>>,
@@ -70,7 +71,7 @@ pub struct Writers {
 }
 
 impl Writers {
-    /// Starts the writers. They pause until [`Writers::resume`].
+    /// Starts the writers. They stay paused until [`Writers::resume`] is called.
     pub fn start(cluster: &Cluster) -> Writers {
         let ledger = Ledger { keys: BTreeMap::new(), acknowledged: 0, last: Instant::now(), longest: Duration::ZERO };
         let doors: Vec<PathBuf> = (0..NODES).map(|node| cluster.door(node)).collect();
@@ -106,7 +107,7 @@ impl Writers {
     /// Waits until any writer gets another acknowledgement. Returns how long that took.
     ///
     /// # Panics
-    /// No writer gets an acknowledgement within this time.
+    /// No writer gets an acknowledgement before the time limit `within` expires.
     pub fn until_acknowledged(&self, within: Duration) -> Duration {
         let asked = Instant::now();
         let seen = || self.ledger.lock().expect("no writer panics").last > asked;
@@ -122,7 +123,7 @@ impl Writers {
         let asked = Instant::now();
         while self.busy.load(Ordering::SeqCst) > 0 {
             if asked.elapsed() > HEALTHY_WITHIN {
-                return Err(format!("a write was not acknowledged within {HEALTHY_WITHIN:?} by a healthy cluster"));
+                return Err(format!("the cluster is healthy, but did not acknowledge a write within {HEALTHY_WITHIN:?}"));
             }
             std::thread::park_timeout(Duration::from_millis(5));
         }
@@ -130,10 +131,10 @@ impl Writers {
         Ok(Told { acknowledged: ledger.acknowledged, pause: ledger.longest })
     }
 
-    /// Compares the store with the ledger. Reads the store from this node.
+    /// Reads the key-value store through `node`, and compares it with the ledger.
     ///
     /// # Errors
-    /// Names the first keys that are lost or changed, and the first deleted keys that exist again.
+    /// The error lists the first few keys that were lost or changed, and the first few deleted keys that have reappeared.
     pub fn compare(&self, node: usize) -> Result<(), String> {
         let found =
             wire::keys(&self.doors[node], "chaos/", HEALTHY_WITHIN).map_err(|status| format!("the keys cannot be read: {status}"))?;

@@ -34,7 +34,7 @@ fn declared_services_run_and_registered_functions_are_called() {
     node.set("ask", "who").expect("the leader answers");
     until_key(&node, "answer", "who!");
     until_key(&node, "ticks", "3");
-    assert_eq!(plan(&node, &source).changes.len(), 0, "everything is as declared, so the plan is empty");
+    assert_eq!(plan(&node, &source).changes.len(), 0, "everything is as declared, so the plan must be empty");
 
     assert_eq!(eval(&node, "1 + 1").value, "2");
     assert_eq!(
@@ -170,9 +170,9 @@ fn each_new_leader_starts_the_script_and_the_old_leader_stops_it() {
     load(&first, &source);
     until_runs(&first, "everywhere", 3);
     until_key(&first, "leader", "n1");
-    assert_eq!(eval(&others[0], "`${await cluster.leader()}`").value, "\"n1\"", "a follower forwards the request");
+    assert_eq!(eval(&others[0], "`${await cluster.leader()}`").value, "\"n1\"", "a follower must forward the request");
     assert_eq!(plan(&others[1], &source).error, "");
-    // Stop the leader, so that the others elect a new one. When the stopped node continues, it learns of the new leader and becomes a
+    // Suspend the leader, so that the others elect a new one. When the suspended node resumes, it learns of the new leader and becomes a
     // follower.
     signal(first.pid(), SIGSTOP);
     let name = until("another node leads", BOUND, || {

@@ -7,7 +7,8 @@ use crate::{
 use proto::v1;
 use std::time::{Duration, Instant};
 
-/// The node stops a script after 10 s of CPU time without a pause. This timeout is long enough for that to happen even on a slow machine.
+/// The node stops a script that uses 10 s of CPU time without pausing. This timeout is long enough for that to happen even on a slow
+/// machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn until_error(node: &Daemon, words: &str) -> v1::Status {
@@ -113,22 +114,22 @@ fn too_much_output_and_too_many_writes_are_limited() {
     let shown = || node.log().matches("spam").count();
     let (lines, began) = (shown(), Instant::now());
     until("the script still runs", PATIENCE, || (shown() >= lines + 80).then_some(()));
-    assert!(began.elapsed() > Duration::from_secs(2), "80 lines in {:?}", began.elapsed());
-    assert!(node.set("k", "v").is_ok(), "the script still runs");
+    assert!(began.elapsed() > Duration::from_secs(2), "80 lines were logged in only {:?}", began.elapsed());
+    assert!(node.set("k", "v").is_ok(), "the node must still accept writes");
 }
 
 #[test]
 fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
     let node = leader();
-    // The script has no function to kill its own process. But it can run a program that kills its parent process, which is the executor
-    // that runs the script.
+    // The script has no function to kill its own process. Instead, it starts a shell, and the shell kills its parent: the executor that
+    // runs the script.
     let source = script("every('100ms', async () => { await run('sh', ['-c', 'kill -ABRT $PPID']); await delay(10000); });");
     load(&node, &source);
     until_error(&node, "the script executor ended unexpectedly");
     let crashes = || node.log().matches("ended unexpectedly").count();
     let began = Instant::now();
     until("the executor has crashed four times", PATIENCE, || (crashes() >= 4).then_some(()));
-    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed four times within {:?}", began.elapsed());
+    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed four times in only {:?}", began.elapsed());
     let reply = eval(&node, "6 * 7");
     assert_eq!((reply.value.as_str(), reply.error.as_str()), ("42", ""));
     load(&node, &script("export function configure(cluster) { cluster.key('well').set('yes'); }"));

@@ -8,8 +8,7 @@ use agent::drivers::syscall;
 use proto::v1::{self, project_write::Change, read_reply, read_request, write_request};
 use std::time::Duration;
 
-/// The node stops an endless loop when the loop has used a certain amount of CPU time. This takes longer if other processes use the CPU
-/// too.
+/// How long to wait for the node to stop an endless loop. The node's limit is on CPU time, so reaching it takes longer on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 fn of_project(name: &str, rest: &str) -> String {

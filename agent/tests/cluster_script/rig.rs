@@ -34,7 +34,7 @@ pub fn load(node: &Daemon, cluster_js: &str) -> v1::Status {
     })
 }
 
-/// Waits until a service has this number of running tasks.
+/// Waits until the service `name` has exactly `tasks` running tasks.
 pub fn until_runs(node: &Daemon, name: &str, tasks: u32) -> v1::Service {
     let has = |status: &v1::Status| status.services.iter().find(|s| s.name == name).filter(|s| s.running == tasks).cloned();
     has(&node.until(&format!("{tasks} of {name} run"), |status| has(status).is_some())).expect("`until` has seen the running tasks")

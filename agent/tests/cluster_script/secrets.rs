@@ -16,7 +16,7 @@ fn set(node: &Daemon, value: &str) {
     node.write(Op::Project(v1::ProjectWrite { project: String::new(), change })).expect("the leader answers");
 }
 
-/// Waits until a task runs on this node with this value in its environment (proc_pid_environ(5)).
+/// Waits until this node runs a task that has `value` in its environment (proc_pid_environ(5)).
 fn until_started_with(node: &Daemon, value: &str) {
     until(&format!("a task with the secret {value}; the log: {}", node.log()), BOUND, || {
         let running = all_in(&node.data().join("tasks")).ok()?.into_iter().filter(|task| task.exit.is_none());
@@ -26,7 +26,7 @@ fn until_started_with(node: &Daemon, value: &str) {
     });
 }
 
-/// The files below this folder that contain a secret.
+/// Searches this folder recursively for files that contain the secret in plain text.
 fn leaks(folder: &Path) -> Vec<String> {
     let mut found = Vec::new();
     for entry in fs::read_dir(folder).expect("the folder exists").flatten() {
@@ -59,7 +59,7 @@ fn a_task_has_its_secret_also_when_its_node_starts_alone() {
     set(&manager, &second);
     until_started_with(&worker, &second);
     manager.until("the update is done", |status| status.services.iter().all(|service| service.roll == "done" && service.tasks.len() == 1));
-    assert_eq!([leaks(manager.folder()), leaks(worker.folder())].concat(), Vec::<String>::new(), "a file has the secret in plain text");
+    assert_eq!([leaks(manager.folder()), leaks(worker.folder())].concat(), Vec::<String>::new(), "the secret was found in plain text");
 
     // Simulate a power cut: all processes end at once, and only the worker restarts.
     manager.kill();

@@ -37,7 +37,7 @@ impl Intruder {
         Intruder::showing(files.certificates().expect("the node has joined").0, files.key().expect("the node has joined"))
     }
 
-    /// A client that is a real administrator of this manager's cluster. Tests compare it with the attackers.
+    /// A client that is a real administrator of this manager's cluster. Tests use it as a control, in contrast to the attackers.
     pub fn let_in(manager: &Daemon) -> Intruder {
         let (certificate, key) = manager.admin();
         Intruder::showing(certificate, key)
@@ -58,7 +58,7 @@ impl Intruder {
         Intruder::showing(certificate, key)
     }
 
-    /// A channel to a node's port. It sends messages of up to 16 MiB, which is more than a node accepts.
+    /// A channel to a node's port. It can send messages of up to 16 MiB, which is more than a node accepts.
     pub fn channel(&self, spawner: &Spawner, address: &str) -> Channel {
         let limits = ChannelLimits { message_bytes_max: 16 << 20, ..ChannelLimits::default() };
         Channel::tcp(spawner.clone(), address.to_owned(), Arc::clone(&self.tls), limits)

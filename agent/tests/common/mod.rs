@@ -29,7 +29,7 @@ use std::{
 };
 use tonic::Status;
 
-/// Time limit for one step of a healthy cluster, long enough for a machine that runs ten times slower than an idle one.
+/// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine ten times slower.
 pub const BOUND: Duration = Duration::from_secs(200);
 
 /// A loopback address that no other test uses. Each test process has its own /24 subnet, and each call returns another host in that subnet.
@@ -50,14 +50,14 @@ pub fn address() -> String {
 /// Calls `look` until it returns a value.
 ///
 /// # Panics
-/// There is no value within `bound`.
+/// `look` returns no value within `bound`.
 pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + bound;
     loop {
         if let Some(seen) = look() {
             return seen;
         }
-        assert!(Instant::now() < deadline, "not within {bound:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {bound:?} waiting for: {what}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
@@ -326,7 +326,7 @@ impl Daemon {
                 Ok(status) => format!("{status:#?}"),
                 Err(status) => status.to_string(),
             };
-            assert!(Instant::now() < deadline, "not within {BOUND:?}: {what}; last seen: {last}\nlog:\n{}", self.log());
+            assert!(Instant::now() < deadline, "timed out after {BOUND:?} waiting for: {what}; last seen: {last}\nlog:\n{}", self.log());
             std::thread::park_timeout(Duration::from_millis(50));
         }
     }
@@ -404,7 +404,7 @@ impl Drop for Daemon {
             // Ignore errors, because a second panic would hide the first.
             let _ = process.end(Duration::from_secs(1));
         }
-        // Tasks continue when their daemon ends, so the test must end them.
+        // Tasks keep running after their daemon exits, so the test must end them.
         if let Err(error) = end_recorded(&self.data().join("tasks"), Duration::from_secs(1)) {
             eprintln!("tasks of {} may still run: {error}", self.address);
         }

@@ -1,7 +1,7 @@
 //! A TCP relay that can delay data and connect from a chosen source address.
 //!
-//! The tests need this relay because their kernels lack netem, Linux's network delay emulator. A relay delays both directions of the
-//! connections that others make to a node. Connections that the node makes itself are not delayed. So Raft messages are slow in one
+//! The tests need this relay because they run on kernels without netem (Linux's network delay emulator). A relay delays both directions of
+//! the connections that others make to a node. Connections that the node makes itself are not delayed. So Raft messages are slow in one
 //! direction only, which is harder for the cluster than equal delays in both directions.
 
 use rustix::net::{AddressFamily, SocketType, bind, connect, socket};
@@ -60,7 +60,7 @@ impl Relay {
         Relay { address, delay_ms }
     }
 
-    /// Delays all data that arrives from now on by this time.
+    /// From now on, delays all data by `ms` milliseconds.
     pub fn delay(&self, ms: u64) {
         self.delay_ms.store(ms, Ordering::Relaxed);
     }

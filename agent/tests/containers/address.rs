@@ -1,5 +1,5 @@
-//! Tests that a node detects its machine's IP address, and notices when the address changes. This needs networks whose addresses the test
-//! can choose.
+//! Tests that a node detects its machine's IP address, and notices when the address changes. The tests use their own network namespaces, so
+//! that they can choose the addresses.
 
 use crate::{common::Daemon, rig::Network};
 use std::fs;

@@ -84,7 +84,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
 
     release(&folder).expect("the tasks have ended");
     assert!(!fs::read_to_string("/proc/self/mountinfo").expect("/proc is mounted").contains(&*folder.to_string_lossy()));
-    // A new node, which has no record of the device, can use the device again.
+    // Simulate a new node by removing the record of the device. That node must be able to use the device.
     fs::remove_file(&note).expect("the disk works");
     assert_eq!(run(Some(&own), None).as_deref(), Ok("1"));
 }

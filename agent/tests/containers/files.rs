@@ -26,8 +26,8 @@ fn with_mounts(number: u64, script: &str, mounts: Vec<Mount>) -> TaskOrder {
     order(number, &["sh", "-c", script], |_: &mut ServiceSpec, container: &mut ContainerSpec| container.mounts = mounts)
 }
 
-/// Returns a mount of files from the folder of cluster.js. These files are packed in `layer`. If `volume` is set, they become the initial
-/// content of that volume.
+/// Returns a mount for local files, which come from the folder that contains cluster.js. These files are packed in `layer`. If `volume` is
+/// set, they become the initial content of that volume.
 fn local(layer: Digest, volume: Option<&str>, path: &str, read_only: bool) -> Mount {
     let packed = Some(Packed { image: layer, layer });
     let files = LocalFiles { path: "./files".into(), packed, volume: volume.map(str::to_owned) };
@@ -113,7 +113,7 @@ fn no_link_in_an_image_leads_to_files_of_the_node() {
         // A runner that followed these links would mount /proc at /p, and leave the kernel's settings there unprotected.
         fs::create_dir_all(root.join("p")).and_then(|()| fs::create_dir_all(root.join("sys"))).expect("the disk works");
         symlink("/p", root.join("sys/l")).and_then(|()| symlink("/sys/l", root.join("proc"))).expect("the disk works");
-        // The process that builds the container has open files with these numbers.
+        // These numbers cover the file descriptors that are open in the process that builds the container.
         for number in 3..32 {
             symlink(format!("/proc/self/fd/{number}"), root.join(format!("c{number}"))).expect("the disk works");
         }
@@ -166,7 +166,7 @@ fn other_tasks_start_and_stop_while_a_volume_is_filled() {
     let ground = Ground::new();
     let image = busybox(&ground);
     let mut rig = ground.connect();
-    // This lock has the same effect as another container that is still filling the volume.
+    // Take this lock to simulate another container that is still filling the volume.
     let new = ground.volumes().join("_/.db.new");
     fs::create_dir_all(&new).expect("the disk works");
     let filling = fs::File::open(&new).expect("the folder was just created");

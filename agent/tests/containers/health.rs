@@ -6,7 +6,7 @@ use agent::model::{
     task::{TaskCall, TaskEvent, TaskNumber},
 };
 
-/// A check that runs often.
+/// Returns health settings that run `check` every 200 ms.
 fn often(check: Check) -> Option<Health> {
     Some(Health { check: Some(check), every_ms: Some(200), ..Health::default() })
 }
@@ -17,7 +17,7 @@ fn result(rig: &mut Rig) -> Option<String> {
         match rig.event().1 {
             TaskEvent::Checked { failure } => return failure,
             TaskEvent::Listening(_) => {}
-            other => panic!("the result of a check was expected, not {other:?}"),
+            other => panic!("expected the result of a check, got {other:?}"),
         }
     }
 }

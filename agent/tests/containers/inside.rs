@@ -8,7 +8,7 @@ use std::{
     path::Path,
 };
 
-/// Fails if a line is missing.
+/// Panics if `output` lacks one of the expected lines.
 fn assert_lines(output: &[String], expected: &[&str]) {
     for line in expected {
         assert!(output.iter().any(|other| other == line), "{line} is missing in {output:#?}");
@@ -49,7 +49,7 @@ fn a_program_finds_what_docker_gives_it() {
         let output = rig.script(&wanted, &image);
         assert_lines(&output, &["GREETING=hello", "HOME=/root", "DISCO_TASK=web.1", "DISCO_NODE_NAME=n1", "cwd=/new/folder"]);
         assert_lines(&output, &["id=uid=0(root) gid=0(root) groups=0(root)", "host=web-1 web-1", "pid=1", "descriptors=0123"]);
-        // Docker's capabilities without MKNOD.
+        // Expect Docker's default capabilities, except MKNOD.
         assert_lines(&output, &["CapBnd=00000000a00425fb", "CapEff=00000000a00425fb", "CapInh=0000000000000000", "Seccomp=2"]);
         assert_lines(&output, &["SigIgn=0000000000000000", "SigBlk=0000000000000000", "group=/", "umask=0022", "files=5000"]);
         assert_lines(&output, &["hosts=fine", "resolv=fine", "writable=yes", "kernel=protected", "mount=refused", "device=refused"]);
@@ -232,7 +232,7 @@ fn a_container_cannot_delete_the_nodes_device_files() {
     let mut rig = ground.connect();
     let output = rig.script(&shell(1, "chmod 600 /dev/full 2>&1; rm -f /dev/null 2>/dev/null; echo x >/dev/null && echo writes"), &image);
     let after = about();
-    // Restore the permissions in case the container was able to change them, because other programs need the device.
+    // Other programs need the device, so restore its permissions in case the container managed to change them.
     fs::set_permissions("/dev/full", fs::Permissions::from_mode(0o666)).expect("the file exists");
     assert_eq!(after, before);
     assert!(output[0].contains("Read-only file system") && output[1..] == ["writes"], "{output:?}");

@@ -80,8 +80,8 @@ fn a_port_is_open_at_the_nodes_address_and_nowhere_else() {
     seen(&other, NODE, ports[&80], OTHER, 1);
     seen(&other, NODE, 8080, OTHER, 2);
     seen(&ground.network, NODE, ports[&80], NODE, 1);
-    // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so the client's address is
-    // translated to 169.254.77.1.
+    // A public port is open at all addresses. A container cannot send replies to the node's loopback address, so for connections from
+    // there, the client's address is translated to 169.254.77.1.
     seen(&ground.network, "127.0.0.1", 8080, "169.254.77.1", 2);
     assert_eq!(ground.network.page(at("127.0.0.1", ports[&80])), None, "a non-public port must be open at only one address");
     let refused = rig.try_start(&server(3, vec![port(80, Some(8080), false)]), &image);
@@ -120,7 +120,7 @@ fn a_container_reaches_other_machines_but_not_the_nodes_loopback_or_the_metadata
     let output = rig.script(&shell(1, &script), &image);
     assert!(output.contains(&format!("203.0.113.9 was reached by {NODE}")) && output.contains(&"ping".to_owned()), "{output:#?}");
     assert_eq!(output.iter().filter(|line| line.contains("reached")).count(), 1, "{output:#?}");
-    // Even a container that may change its network reaches neither the node's loopback services nor the cloud's credentials.
+    // Even a container that is allowed to reconfigure its network must not reach the node's loopback services or the cloud's credentials.
     let script =
         "ip route del prohibit 169.254.169.254; ip addr del 127.0.0.1/8 dev lo; ip route add 127.0.0.1 via 169.254.77.1 && echo ready; ";
     let admin = order(2, &["sh", "-c", &format!("{script}{forbidden}{}", visit("203.0.113.9", 80))], |_, container| {
@@ -144,7 +144,8 @@ fn datagrams_arrive_also_after_an_update() {
         ["lib", "lib64"].iter().for_each(|name| symlink(format!("usr/{name}"), root.join(name)).expect("the disk works"));
     }));
     let mut rig = ground.connect_as(NODE);
-    // Use one socket for both containers: after the update, the kernel must not send its datagrams to the earlier container.
+    // Use the same client socket for both containers. After the update, the kernel must not route that socket's datagrams to the old
+    // container.
     let socket = other.inside(|| UdpSocket::bind((OTHER, 4000)).expect("the port is free"));
     socket.set_read_timeout(Some(Duration::from_millis(100))).expect("the time limit is not zero");
     for number in [1, 2] {
@@ -169,7 +170,7 @@ fn datagrams_arrive_also_after_an_update() {
 fn several_runners_share_a_machine_and_a_strict_firewall() {
     let ground = Ground::new();
     let (image, _other) = (busybox(&ground), neighbour(&ground));
-    // Set the same firewall policy as ufw and Docker do.
+    // Set the firewall policy that ufw and Docker use.
     ground.network.text("nft 'table ip filter { chain FORWARD { type filter hook forward priority 0; policy drop; }; }'");
     let second = ground.beside();
     busybox(&second);
@@ -183,7 +184,8 @@ fn several_runners_share_a_machine_and_a_strict_firewall() {
     assert_eq!(one.script(&shell(2, &out), &image), ["ping"], "the firewall must let the ping through");
     one.stop(1, 9, 0);
     assert!(answer(&ground.network, "127.0.5.2", 8000).ends_with("at web-1"), "the task of the second runner must still answer");
-    // Simulate an administrator who changes the firewall's policy while a task runs. The runner's clean-up must keep that change.
+    // Simulate an administrator who changes the firewall's policy while a task runs. The runner must not undo that change when it cleans
+    // up.
     ground.network.text("nft 'chain ip filter FORWARD { policy accept; }'");
     two.stop(1, 9, 0);
     ground.assert_clean();

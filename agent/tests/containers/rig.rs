@@ -67,7 +67,7 @@ impl Network {
         Network { process: child }
     }
 
-    /// The id of a process in this network. `ip` finds the network by this id.
+    /// The pid of a process in this network namespace. `ip` accepts this pid as a name for the namespace.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
@@ -108,7 +108,7 @@ impl Network {
         self.command("sh").args(["-c", line]).output().expect("the process runs")
     }
 
-    /// The output of a command that must succeed.
+    /// Runs a command, asserts that it succeeded, and returns its output.
     pub fn text(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -138,7 +138,7 @@ impl Person {
 
 impl Drop for Person {
     fn drop(&mut self) {
-        // `--force`, because the last process of the user may end a moment later.
+        // Use `--force`, because the user's last process may still be exiting.
         let _ = Command::new("userdel").args(["--force", &self.0]).stderr(Stdio::null()).status();
     }
 }
@@ -148,7 +148,7 @@ pub struct Ground {
     folder: tempfile::TempDir,
     pub network: Arc<Network>,
     pub node: NodeId,
-    /// The user of the runner. `None`: root.
+    /// The user that the runner runs as. `None`: root.
     pub person: Option<Person>,
     pub volumes_device: Option<String>,
 }
@@ -177,7 +177,7 @@ impl Ground {
         ground
     }
 
-    /// `discod runner`, as the user of this node.
+    /// Builds the command that runs `discod runner` as this node's user.
     fn runner_command(&self) -> Command {
         let mut command = match &self.person {
             None => self.network.command(env!("CARGO_BIN_EXE_discod")),
@@ -284,7 +284,7 @@ impl Ground {
         assert!(status.success() || std::thread::panicking());
     }
 
-    /// Fails if an ended task has left anything behind except its record and its log.
+    /// Panics if a task that has ended has left behind anything other than its record and its log.
     pub fn assert_clean(&self) {
         let left = || {
             let mut left: Vec<String> = self.network.text("ip -o link; nft list tables").lines().map(str::to_owned).collect();
@@ -296,7 +296,7 @@ impl Ground {
             left
         };
         let mut last = Vec::new();
-        // The kernel removes network namespaces a moment after their last process has ended.
+        // Poll, because the kernel removes a network namespace only a moment after its last process has ended.
         until("the remains of the tasks to be removed", BOUND, || {
             let now = left();
             if now != last && !now.is_empty() {
@@ -345,7 +345,7 @@ impl Rig {
                 // The runner reports `Listening` whenever a program opens a port.
                 Reply::Task { event: TaskEvent::Listening(_), .. } | Reply::Done(_) => {}
                 Reply::Task { number, event } => return (number.0, event),
-                other => panic!("an event was expected, not {other:?}"),
+                other => panic!("expected an event, got {other:?}"),
             }
         }
     }
@@ -360,12 +360,12 @@ impl Rig {
         match self.event().1 {
             TaskEvent::Up { pid, ports, .. } => Ok((pid, ports)),
             TaskEvent::NotStarted { why } => Err(why),
-            other => panic!("the container should run: {other:?}"),
+            other => panic!("expected the container to start, got {other:?}"),
         }
     }
 
     pub fn start(&mut self, order: &TaskOrder, image: &ImageConfig) -> (u32, BTreeMap<u16, u16>) {
-        self.try_start(order, image).unwrap_or_else(|why| panic!("the container should run: {why}"))
+        self.try_start(order, image).unwrap_or_else(|why| panic!("the container did not start: {why}"))
     }
 
     pub fn ended(&mut self) -> Exit {

@@ -1,4 +1,4 @@
-//! Tests containers on a node that belongs to an ordinary user, who has ids in /etc/subuid.
+//! Tests containers on a node that runs as an ordinary user with subordinate ids in /etc/subuid.
 
 use crate::{
     common::{BOUND, until},
@@ -24,7 +24,7 @@ fn volume(source: MountSource, path: &str) -> Mount {
     Mount { source, path: path.into(), read_only: false }
 }
 
-/// Counts the relay processes that still run. On a node without root, a relay forwards connections from the node's ports to a container.
+/// Counts the relay processes that still run. On a rootless node, a relay forwards connections from the node's ports to a container.
 fn relays(ground: &Ground) -> usize {
     let uid = fs::metadata(ground.tasks()).expect("the folder exists").uid();
     let is_relay = |pid: &u32| {
@@ -59,8 +59,8 @@ fn images_that_change_their_user_run_twice_and_keep_their_data() {
     let script = "stat -c %U /data/rows; touch /files/new /run/new; (touch /new) 2>/dev/null || echo refused; hostname; \
                   mount -t tmpfs none /run 2>/dev/null || echo mount=refused";
     assert_eq!(rig.script(&database(3, script), &image), ["app", "refused", "web-3", "mount=refused"]);
-    // On the node, files of the container's root user belong to the user who runs the node. Files of the container's other users belong to
-    // ids from /etc/subuid.
+    // The container's root user is mapped to the user who runs the node. The container's other users are mapped to ids from /etc/subuid.
+    // Check this by looking at who owns their files on the node.
     let owner = |path: PathBuf| fs::metadata(path).expect("the file exists").uid();
     assert_eq!(owner(files.join("new")), owner(ground.tasks()));
     assert!(owner(ground.volumes().join("shop/db/rows")) > 65_535);
@@ -80,7 +80,7 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
         let command = format!("busybox wget -q -O - http://{HOST}:{port}/");
         until("a page", BOUND, || Some(ground.network.run(&command).stdout).filter(|text| text == b"fine\n"))
     };
-    // Inside, both containers use port 80.
+    // Both containers listen on port 80 internally.
     page(ports[&80]);
     page(others[&80]);
     // One container must reach the other at the node's address, but must not reach a program that listens on the node's 127.0.0.1.

@@ -1,4 +1,4 @@
-//! Tests that containers continue correctly after their runner was killed.
+//! Tests that containers keep working after their runner is killed.
 
 use crate::{
     common::{BOUND, until},

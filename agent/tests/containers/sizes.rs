@@ -11,7 +11,7 @@ use agent::model::{
 use std::{fs, os::unix::fs::chown, path::PathBuf};
 
 const MIB: u64 = 1 << 20;
-/// A script that prints how many more MiB fit into the volume, up to 60.
+/// A script that prints the volume's free space in MiB, capped at 60.
 const ROOM: &str = "head -c 62914560 /dev/zero >/data/fill 2>/dev/null; echo $(($(stat -c %s /data/fill) >> 20)); rm /data/fill";
 
 /// A task with the volume `db` at /data.
@@ -89,7 +89,8 @@ fn tasks_share_one_limited_file_system_across_crashes_and_never_get_an_empty_one
 fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
     let ground = Ground::new();
     let (image, mut rig) = (busybox(&ground), ground.connect());
-    // The volume starts as a plain folder. Giving it a size must wait until the task that writes to the folder has ended.
+    // The volume starts as a plain folder. Before the runner applies a size limit, it must wait until the task that writes to the folder
+    // has ended.
     let write = "head -c 12582912 /dev/urandom >/data/rows; chown app /data /data/rows; chmod 750 /data; \
                  trap 'echo last >/data/end; exit' TERM; echo ready; while :; do sleep 0.05; done";
     rig.start(&with_size(1, None, write), &image);
@@ -128,7 +129,7 @@ fn a_size_is_added_raised_lowered_and_removed_without_a_loss() {
 fn a_node_without_root_says_that_it_cannot_limit_a_volume() {
     let ground = Ground::of_person();
     let (image, mut rig) = (busybox(&ground), ground.connect());
-    let why = rig.try_start(&with_size(1, Some(32), "true"), &image).expect_err("it is not root");
+    let why = rig.try_start(&with_size(1, Some(32), "true"), &image).expect_err("the runner is not root");
     assert!(why.contains("`size` needs root"), "{why}");
     assert_eq!(rig.script(&with_size(2, None, "echo runs"), &image), ["runs"]);
 }

@@ -64,7 +64,7 @@ impl Archive {
         self.add(Entry { path, kind: HARD, to, ..PLAIN })
     }
 
-    /// Attributes of the next entry (POSIX, "pax Extended Header").
+    /// Adds attributes that apply to the next entry (POSIX, "pax Extended Header").
     pub fn with(self, attributes: &[(&str, &str)]) -> Archive {
         let record = |(name, value): &(&str, &str)| {
             let rest = name.len() + value.len() + 3;
@@ -75,7 +75,7 @@ impl Archive {
         self.add(Entry { path: "attributes", kind: b'x', content: text.as_bytes(), ..PLAIN })
     }
 
-    /// The complete archive.
+    /// Appends the end-of-archive marker and returns the archive's bytes.
     pub fn end(mut self) -> Vec<u8> {
         self.0.extend([0; 1024]);
         self.0

@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Random characters, which compression hardly makes shorter.
+/// Returns random characters, which compress poorly.
 fn noise(length: usize) -> String {
     let mut state = 88_172_645_463_325_252_u64;
     let mut next = || {
@@ -78,7 +78,7 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
         assert_eq!(fetched.expect("the layer arrives in pieces").layers, [digest(&layer)]);
     });
     let ranges = store.asked("/blobs/").into_iter().filter(|head| head.contains("\r\nrange: bytes=")).count();
-    assert!(ranges >= 3, "the download needed only {ranges} further requests");
+    assert!(ranges >= 3, "expected at least 3 range requests, got {ranges}");
 }
 
 #[test]

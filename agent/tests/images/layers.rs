@@ -142,7 +142,7 @@ fn no_archive_changes_files_outside_its_layer() {
 
     let name = format!("{outside}/v");
     let layer =
-        unpack(&rig, new().with(&[("path", &name)]).file("x", "inside"), &[]).expect("an absolute name begins at the layer's folder");
+        unpack(&rig, new().with(&[("path", &name)]).file("x", "inside"), &[]).expect("absolute paths are resolved inside the layer");
     assert_eq!(fs::read(layer.join(&name[1..])).expect("the file exists"), b"inside");
     let layer = unpack(&rig, new().link("f", &file).file("f", "new"), &[]).expect("the file replaces the link");
     assert_eq!((fs::read(layer.join("f")).expect("the file exists"), about(&layer.join("f")).is_file()), (b"new".to_vec(), true));
@@ -163,9 +163,9 @@ fn an_incomplete_layer_leaves_no_files() {
     let rig = Rig::new();
     let archive = Archive::default().file("a", "a").add(Entry { path: "b", content: &[7; 300_000], ..PLAIN }).end();
     let (name, plain) = (digest(&archive), &archive[..]);
-    let why = rig.unpack(&gzip(plain), digest(b"other"), &[], usize::MAX).expect_err("a layer with another digest is refused");
+    let why = rig.unpack(&gzip(plain), digest(b"other"), &[], usize::MAX).expect_err("a layer with the wrong digest is refused");
     assert!(why.contains("has the digest") && why.contains(&name.to_string()), "{why}");
-    let why = rig.unpack(plain, name, &[], 200_000).expect_err("a layer without its end is refused");
+    let why = rig.unpack(plain, name, &[], 200_000).expect_err("a truncated layer is refused");
     assert!(why.contains("ends early"), "{why}");
     assert_eq!(rig.layers().len(), 0, "a refused layer must leave no files");
 

@@ -27,7 +27,7 @@ pub enum Answer {
     Cut(usize),
     /// Pass on this many bytes of the answer, and leave the connection open.
     Hang(usize),
-    /// Answer with this status and headers, and with this body. The registry gets no request.
+    /// Answer with this head (status and headers) and this body, without forwarding the request to the registry.
     Say(String, Vec<u8>),
 }
 
@@ -88,8 +88,8 @@ impl Inner {
             client.read_exact(&mut byte)?;
             head.push(byte[0]);
             if !head[0].is_ascii_uppercase() {
-                // The client tries TLS first. Answer as a registry would: Go's plain HTTP server responds to a TLS handshake with this
-                // error.
+                // This is a TLS handshake, which the client tries first. Answer as a registry would: Go's plain HTTP server responds with
+                // this error.
                 return client.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n");
             }
         }
@@ -114,7 +114,7 @@ impl Inner {
         registry.read_to_end(&mut answer)?;
         client.write_all(&answer[..answer.len().min(most)])?;
         if hangs {
-            // Returns when the client closes the connection.
+            // Block until the client closes the connection.
             client.read_exact(&mut byte)?;
         }
         Ok(())

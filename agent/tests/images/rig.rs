@@ -60,12 +60,12 @@ impl Rig {
         folder.join(wire::SOCKET)
     }
 
-    /// The process ids of this process's children that fetch images.
+    /// Returns the pids of the test's child processes that are fetching images.
     pub fn children(&self) -> Vec<u32> {
         processes(|about| about.contains("discod\0__fetch\0") && about.ends_with(&format!("\n{}", std::process::id())))
     }
 
-    /// Sends a layer to the runner as the daemon does, but at most `most` bytes of it. `digest` is the digest of the uncompressed layer.
+    /// Sends a layer to the runner as the daemon does, but stops after `most` bytes. `digest` is the digest of the uncompressed layer.
     pub fn unpack(&self, packed: &[u8], digest: Digest, below: &[Digest], most: usize) -> Result<(), String> {
         let socket = self.runner();
         let answer = block_on(async {
@@ -136,8 +136,8 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     common::block_on(async |_| work.await)
 }
 
-/// Returns the running processes for which `wanted` is true. The argument of `wanted` consists of the process's command line, a line break
-/// and the parent's process id.
+/// Returns the running processes for which `wanted` is true. `wanted` receives a string that consists of the process's command line, a line
+/// break and the parent's process id.
 pub fn processes(wanted: impl Fn(&str) -> bool) -> Vec<u32> {
     let about = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;

@@ -53,7 +53,7 @@ fn an_image_comes_from_an_archive_of_any_common_program() {
         images.push(described);
     }
     let archive = gzip(&archive.file("index.json", &json!({ "manifests": images }).to_string()).end());
-    let why = import(&rig, &archive, None).expect_err("an archive with two images needs a choice");
+    let why = import(&rig, &archive, None).expect_err("the archive has two images, so the caller must name one");
     assert!(why.contains("has 2 images") && why.contains("docker.io/library/two:latest"), "{why}");
     let two = import(&rig, &archive, Some("two")).expect("the archive has the image");
     assert_eq!(block_on(rig.images.config(two)).expect("the image is complete").command, ["two"]);
@@ -95,7 +95,7 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     block_on(rig.images.keep(Vec::new(), Some(&rig.runner()))).expect("the disk works");
     assert_eq!(unpacked(), [(true, true); 3], "new files must not be deleted");
     rig.age_images();
-    // This file has the same effect as another process that is still writing the record.
+    // Create this file to simulate another process that is still writing the record.
     let unfinished = rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
     fs::write(&unfinished, "").expect("the disk works");
     block_on(rig.images.keep(vec![digests[1]], Some(&rig.runner()))).expect("the disk works");

@@ -1,5 +1,5 @@
-//! Tests attacks on the ingress, the HTTP proxy in front of public services: request smuggling, forged headers, mismatched host names, slow
-//! requests and password guessing.
+//! Tests attacks on the ingress (the HTTP proxy in front of public services): request smuggling, forged headers, mismatched host names,
+//! slow requests and password guessing.
 
 use crate::{
     frame, has,
@@ -74,13 +74,14 @@ fn no_request_can_be_smuggled_to_a_task() {
         let request = format!("POST /outer HTTP/1.1\r\nHost: example.org\r\n{head}\r\n{body}");
         visitor.write_all(request.as_bytes()).expect("the process reads");
         visitor.sock.set_read_timeout(Some(Duration::from_millis(500))).expect("a time above 0");
-        // Each answer of the task contains the request head that the task received.
+        // In each answer, the task echoes the request head that it received.
         let answers = read(&mut visitor, Some("no answer has this"));
         for seen in answers.split("POST /outer").skip(1) {
             let seen = seen.split("\r\n\r\n").next().unwrap_or_default().to_ascii_lowercase();
-            assert!(!(seen.contains("content-length") && seen.contains("transfer-encoding")), "{what}: the task sees both\n{seen}");
+            assert!(!(seen.contains("content-length") && seen.contains("transfer-encoding")), "{what}: the task got both headers\n{seen}");
         }
-        // The proxy itself may treat the inner request as the next one. Then it checks this request, too, and adds the visitor's address.
+        // The proxy itself may treat the inner request as the next one. That is safe, because it then checks that request too, and adds the
+        // visitor's address.
         let count = |line: &str| answers.matches(&format!("\r\n{line}: ")).count();
         let is_refused = answers.starts_with("HTTP/1.1 400") && !answers.contains("/outer");
         assert!(is_refused || count("host") == count("x-forwarded-for"), "{what}:\n{answers}");
@@ -106,7 +107,7 @@ fn slow_requests_do_not_block_other_visitors() {
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
         assert!(begun.elapsed() < Duration::from_secs(5));
     }
-    // To make room, the server has closed the connections that were silent for the longest time.
+    // To make room, the server should have closed the connections that had been silent the longest.
     let mut closed = 0;
     for stream in &mut slow[..150] {
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above 0");
@@ -115,8 +116,8 @@ fn slow_requests_do_not_block_other_visitors() {
     assert!(closed > 100, "only {closed} of 150 were closed");
 }
 
-/// Over HTTP/2, each connection carries several requests. In this test, the visitors request endless answers and announce the largest
-/// flow-control window, but never read.
+/// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for responses that never end, and announce the
+/// largest flow-control window, but never read.
 #[test]
 fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;

@@ -1,4 +1,4 @@
-//! Tests the responses that visitors of public services get. The tests use a real `discod ingress` process and real sockets.
+//! Tests how the ingress responds to visitors of public services. The tests use a real `discod ingress` process and real sockets.
 
 mod attacks;
 mod rig;
@@ -176,7 +176,7 @@ fn events_arrive_one_by_one() {
     rig.serve(&[&task]);
     let (mut visitor, seen) = (rig.tls(), rig.folder.path().join("seen"));
     visitor.write_all(get("/events", "example.org", &format!("X-Seen: {}\r\n", seen.display())).as_bytes()).expect("the process reads");
-    // The task sends the second event only after the file `seen` exists. So the first event must arrive on its own, without being buffered.
+    // The task sends the second event only after the file `seen` exists. So the first event arrives only if the proxy does not buffer it.
     has(&read(&mut visitor, Some("data: 0")), &["data: 0"]);
     fs::write(&seen, "").expect("the folder is ours");
     has(&read(&mut visitor, Some("data: 1")), &["data: 1"]);
@@ -202,7 +202,7 @@ fn an_upload_is_neither_limited_nor_buffered() {
         }
     }
     has(&read(&mut visitor, None), &["200 OK", &format!("bytes {}\n", 64 * MIB)]);
-    assert!(most < 16 * 1024, "{most} kB of memory for an upload of 64 MiB");
+    assert!(most < 16 * 1024, "the ingress used {most} kB of memory for an upload of 64 MiB");
 }
 
 #[test]
@@ -212,7 +212,7 @@ fn the_process_ends_when_its_node_is_gone() {
     let (pid, begun) = (rig.pid(), Instant::now());
     drop(rig);
     while fs::exists(format!("/proc/{pid}")).expect("Linux has it") {
-        assert!(begun.elapsed() < BOUND, "the process {pid} still runs");
+        assert!(begun.elapsed() < BOUND, "process {pid} did not exit");
         thread::sleep(Duration::from_millis(50));
     }
 }

@@ -42,7 +42,7 @@ pub struct Rig {
     pub https: SocketAddr,
     certificate: ServedCertificate,
     client: Arc<ClientConfig>,
-    /// The addresses of the tasks to which the simulated `discod links` currently connects.
+    /// The task addresses that the simulated `discod links` may currently connect to.
     tasks: Arc<Mutex<Vec<SocketAddr>>>,
 }
 
@@ -189,7 +189,7 @@ impl Rig {
         self.try_tls("example.org", "http/1.1").expect("the certificate is valid")
     }
 
-    /// The process id. The test looks for the process that has the file `ingress.life` open.
+    /// Returns the id of the ingress process. Finds it by looking for the process that has the file `ingress.life` open.
     pub fn pid(&self) -> u32 {
         let of_folder = |pid: &u32| {
             let files = std::fs::read_dir(format!("/proc/{pid}/fd")).into_iter().flatten().flatten();
@@ -201,7 +201,7 @@ impl Rig {
     }
 }
 
-/// The process ends when the file `ingress.life` is gone.
+/// Removes the file `ingress.life`, which makes the ingress process exit.
 impl Drop for Rig {
     fn drop(&mut self) {
         let _ = std::fs::remove_file(self.folder.path().join("ingress.life"));
@@ -212,8 +212,8 @@ pub fn number(task: &SocketAddr) -> TaskNumber {
     TaskNumber(task.port().into())
 }
 
-/// Reads one complete HTTP response. If `until` is set, reads until that text has arrived instead. If the connection ends earlier, returns
-/// what was read.
+/// Reads one complete HTTP response. If `until` is set, instead reads until that text has arrived. If the connection ends earlier,
+/// returns what was read.
 pub fn read(stream: &mut dyn Stream, until: Option<&str>) -> String {
     let (mut got, mut piece, begun) = (Vec::new(), [0; 16 * 1024], Instant::now());
     while begun.elapsed() < BOUND {

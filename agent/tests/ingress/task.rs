@@ -1,4 +1,4 @@
-//! A small web server that takes the place of a task. Its answer contains the head of the request that it received.
+//! A small web server that takes the place of a task. Its usual answer echoes the request line and the request's headers.
 
 use std::{
     io::{self, BufRead, BufReader, Read, Write},

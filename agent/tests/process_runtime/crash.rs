@@ -65,7 +65,7 @@ fn say(words: impl std::fmt::Display) {
     writeln!(out, "\nsaid {words}").and_then(|()| out.flush()).expect("the test reads this output");
 }
 
-/// The code of the process that the tests below start and kill. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that the tests below start and kill. Does nothing when run as a normal test.
 #[test]
 fn agent_side() {
     let Ok(part) = std::env::var("AGENT_SIDE") else { return };
@@ -87,7 +87,7 @@ fn agent_side() {
                 apart: None,
             };
             let null = File::open("/dev/null").expect("/dev/null exists");
-            // Start two processes at the same time: neither may keep the other's pipe open.
+            // Start two processes at the same time, to check that neither keeps the other's pipe open.
             let held = [(), ()].map(|()| HeldChild::fork(&program, [&null; 3], None).expect("a process can be forked"));
             held.iter().for_each(|child| say(child.pid));
             say("ready");
@@ -184,12 +184,12 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
         rig.start(shell(2, "sleep 0.2; exit 7")).await;
         for _ in 0..3 {
             folder.kill_runner();
-            // Do not use `until` here. It blocks this thread, which also runs the daemon's code that starts the next runner.
+            // Do not use `until` here. It would block this thread, and the daemon's code needs the thread to start the next runner.
             while !folder.runner().alive().expect("/proc exists") {
                 async_io::Timer::after(Duration::from_millis(5)).await;
             }
         }
-        // Since Linux 6.15, the kernel also reports the exit status of a process that is not a child of the caller.
+        // The exit status may be unknown, because Linux before 6.15 reports it only to the parent of the process.
         let exit = loop {
             match rig.event().await {
                 // This event arrives if the first runner was killed after starting the task but before confirming the call. The daemon then
@@ -234,7 +234,7 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
         }
     };
     let mut before = BTreeSet::new();
-    // On a busy machine, the first rounds are over before a task has started.
+    // On a busy machine, the first rounds may be over before any task has started. So continue until enough tasks are running.
     let mut round = 0;
     while round < 10 || before.len() <= 10 {
         assert!(round < 100, "only {} tasks were started", before.len());
@@ -261,8 +261,8 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
     }
 }
 
-/// Only the newest part of a log stays on the disk. But the file's length still includes the freed part, so it shows whether all output has
-/// arrived.
+/// Only the newest part of a log stays on the disk. But the file's length still includes the freed part, so the length shows whether all
+/// output has arrived.
 #[test]
 fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
     const LAST: u64 = 12_500_000;

@@ -34,9 +34,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Ignore an error: the file system is still frozen only if the test has failed.
+        // Ignore an error: unless the test has failed, the file system is already unfrozen.
         let _ = Command::new("fsfreeze").arg("-u").arg(&self.0).output();
-        // Use a lazy umount(8), because the process that writes the logs may still run.
+        // Use a lazy umount(8), because the process that writes the logs may still be running.
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }
@@ -91,13 +91,13 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         let last = rig.line(1, |line| line.starts_with("wrote "));
         let numbers: Vec<usize> = last.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
         let [wrote, longest_ms, times] = numbers[..] else { panic!("{last}") };
-        // The runtime begins to discard output after 400 ms. The rest of this limit is a margin for a busy machine.
+        // The runtime begins to discard output after 400 ms. The limit below is much higher, to leave a margin for a busy machine.
         assert!(longest_ms < FROZEN.as_millis() as usize * 3 / 4, "{last}");
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
         let text: Vec<String> = lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
         let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
         let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();
-        assert!(missing > 100, "the pipe holds only 64 lines, yet just {missing} were reported lost");
+        assert!(missing > 100, "too few lines were reported lost ({missing}), given that the pipe holds only 64");
         // If the disk is still slow, earlier summary lines may have been discarded too.
         assert_eq!(present + missing, wrote + times - 1, "{last}");
         match rig.event().await {

@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// A task that does nothing, with this check.
+/// Returns an order for an idle task that has this health check.
 fn checked(number: u64, check: Check) -> TaskOrder {
     let mut order = shell(number, "exec sleep 1000");
     let quick = Some(200);
@@ -88,7 +88,7 @@ fn a_check_that_hangs_is_killed_with_everything_it_has_started() {
         let first: Vec<u32> = text.lines().next().expect("a line").split(' ').map(|pid| pid.parse().expect("a number")).collect();
         assert!(first.len() == 2 && !first.iter().any(|pid| lives(*pid)), "{text}");
 
-        // The runner also kills the processes of a check if the task ends during the check.
+        // The runner must also kill a check's processes if the task ends during the check.
         assert_eq!(rig.stop(1, 15, 5_000).await, Exit::Signal(15));
         let text = fs::read_to_string(&pids).expect("the check has written it");
         let all: Vec<u32> = text.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
@@ -156,7 +156,7 @@ fn a_paused_task_is_not_checked_and_an_unhealthy_one_ends_as_failed() {
         rig.start(shell(2, "exec sleep 1000")).await;
         let before = count();
         async_io::Timer::after(Duration::from_millis(700)).await;
-        // One check may have begun before the pause.
+        // Allow one more check, because it may have begun before the pause.
         assert!(count() <= before + 1, "a paused task must not be checked");
         pause(false);
         while count() < before + 2 {

@@ -36,7 +36,7 @@ fn a_log_is_cut_at_a_line_and_has_the_time_of_each_line() {
         let blocks = std::os::unix::fs::MetadataExt::blocks(&fs::metadata(&log.log).expect("the file exists")) * 512;
         assert!(blocks <= limits::TASK_LOG_BYTES_MAX + 64 * 1024, "{blocks} bytes on disk");
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
-        assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line is cut off");
+        assert!(lines[0].text.ends_with(line.as_bytes()) && lines[0].text[0].is_ascii_digit(), "the first line must be whole");
         assert!(lines.windows(2).all(|pair| pair[0].at_ms <= pair[1].at_ms), "timestamps must not go backwards");
         let (first, last) = (lines[0].at_ms, lines[lines.len() - 1].at_ms);
         let since = rig.lines(Wanted { service: "web".into(), since_ms: last, ..Wanted::default() }).await;

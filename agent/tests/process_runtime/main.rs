@@ -136,7 +136,7 @@ fn a_task_keeps_its_port_over_restarts() {
 #[test]
 fn a_task_that_ignores_its_stop_signal_is_killed_with_all_its_processes() {
     on_a_node(async |rig, _| {
-        // One child stays in the task's session, one leaves it, and one leaves it and loses its parent process too.
+        // The first child stays in the task's session. The second leaves the session. The third leaves it too, and is also orphaned.
         let script = "trap '' TERM; sleep 1000 & echo $!; setsid sleep 1001 & echo $!; (setsid sleep 1002 & echo $!); echo ready; while :; do sleep 1003; done";
         let (pid, _) = rig.start(shell(1, script)).await;
         rig.line(1, |line| line == "ready");
@@ -153,7 +153,7 @@ fn a_task_that_ignores_its_stop_signal_is_killed_with_all_its_processes() {
         rig.start(shell(2, "setsid sleep 1004 & echo $!")).await;
         assert_eq!(rig.ended().await, Exit::Code(0));
         let left: u32 = rig.line(2, |_| true).parse().expect("a pid");
-        assert!(!lives(left), "after `Ended`, no process of the task may run");
+        assert!(!lives(left), "after `Ended`, all processes of the task must be gone");
     });
 }
 
@@ -209,7 +209,7 @@ fn many_starts_and_stops_leave_nothing() {
                 after_some = (descriptors(), anonymous_kib());
             }
         }
-        // `Forget` reports nothing when it is done. But calls are carried out in order, so wait for a task that starts after it.
+        // `Forget` reports nothing when it is done. But calls are carried out in order, so start another task and wait for it.
         rig.start(shell(1000, "true")).await;
         rig.ended().await;
         let (then, kib) = after_some;

@@ -58,7 +58,7 @@ fn script(folder: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// Returns how many numbers the task `number` prints. The task then exits with `number` as its exit code.
+/// Returns the last number that a task prints; each task counts up from 1. The task then exits with `number` as its exit code.
 fn last_of(number: u64) -> u64 {
     number * 400_000
 }
@@ -125,7 +125,7 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
         rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done")).await;
         rig.line(1, |line| line == "ready");
         rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None, drains: false });
-        // Do not use `until` here. It blocks this thread, which also runs the daemon's code that sends the call to the runner.
+        // Do not use `until` here. It would block this thread, and the daemon's code needs the thread to send the call to the runner.
         while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }

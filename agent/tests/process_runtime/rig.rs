@@ -1,5 +1,5 @@
-//! Helpers for tests of the runtime, which is the daemon's interface to the runner. They start the runtime on a temporary folder, send it
-//! calls, and wait for its events.
+//! Helpers for tests of the runtime, which is the daemon's interface to the runner. The helpers start the runtime in a temporary folder,
+//! send it calls, and wait for its events.
 
 use crate::common::{self, BOUND, until};
 use agent::{
@@ -141,7 +141,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     on_the_node(test);
 }
 
-/// Runs a test while no other test of this program has a node.
+/// Runs a test alone: no other test in this program runs `on_a_node` at the same time.
 pub fn alone_on_a_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     let _alone = ALONE.write().unwrap_or_else(PoisonError::into_inner);
     on_the_node(test);
@@ -156,7 +156,7 @@ fn on_the_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     });
 }
 
-/// The folder of a node. When this value is dropped, all processes of the node end, even if the test has failed.
+/// The folder of a node. Dropping this value ends all of the node's processes, even if the test has failed.
 pub struct Ground(tempfile::TempDir);
 
 impl Ground {

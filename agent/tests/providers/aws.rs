@@ -1,5 +1,5 @@
 //! Tests the AWS provider against the test cloud, a local simulation of AWS. The tests cover the guarantees that all providers must give,
-//! and the functions that only this provider has.
+//! and the features that are specific to this provider.
 
 use crate::{
     cloud::Cloud,
@@ -33,7 +33,7 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// One cluster in a test cloud that other tests use too.
+/// One cluster in a test cloud. Other tests may share the cloud.
 struct There<'a> {
     cloud: &'a Cloud,
     cluster: ClusterId,
@@ -158,7 +158,7 @@ fn a_launch_with_invalid_parameters_is_final_and_one_without_an_answer_is_not() 
     assert!(refused.is_final(), "{refused:?}");
     let nobody = AwsProvider::with_client(cloud.client("NOBODY"), there.cluster, "demo".into());
     let denied = nobody.launch(&there.request(3)).expect_err("this key has no permission");
-    assert!(!denied.is_final(), "a call with other keys can succeed: {denied:?}");
+    assert!(!denied.is_final(), "the error must not be final, because other keys may work: {denied:?}");
     assert_eq!(there.billed(), 0);
 }
 
@@ -176,7 +176,7 @@ fn the_role_of_the_nodes_allows_only_launches_with_the_clusters_parameters() {
     assert!(refused(2, parameter::INSTANCE_TYPE, "m6g.16xlarge"));
     assert!(refused(3, parameter::DISK, "16000"));
     assert!(refused(4, parameter::GROUP, "sg-0123456789abcdef0"));
-    let another = cloud.client("AWS").newest_ubuntu_lts(&Architecture::X86_64).expect("EC2 answers").expect("the instance exists");
+    let another = cloud.client("AWS").newest_ubuntu_lts(&Architecture::X86_64).expect("EC2 answers").expect("the image exists");
     assert!(refused(5, parameter::IMAGE, &another.id));
     let stranger = AwsProvider::with_client(cloud.client_of_role(&role), ClusterId(7), "demo".into());
     let mut request = there.request(6);
@@ -245,7 +245,7 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
         let wanted = wanted.iter().copied().collect();
         assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), expected);
         assert_eq!(aws.change_ports(&wanted).expect("EC2 answers"), expected);
-        assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), PortChanges::default(), "no change may be left");
+        assert_eq!(aws.port_changes(&wanted).expect("EC2 answers"), PortChanges::default(), "all changes must have been made");
         assert_eq!(drift(), []);
     }
     let group_now = aws.client().describe_security_groups(std::slice::from_ref(&group), &[]).expect("EC2 answers").remove(0);
@@ -259,7 +259,7 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     drifted.sort();
     assert_eq!(
         drifted,
-        ["has an open port that no node needs", "has an open port that no node needs", "has another name than before", "has port 22 open"]
+        ["has an open port that no node needs", "has an open port that no node needs", "has lost its Name tag", "has port 22 open"]
     );
     assert_eq!(agent::drivers::provider::aws::site::repair(&aws, &parameters).expect("EC2 answers").len(), 4);
     assert_eq!(drift(), []);
@@ -304,7 +304,7 @@ fn a_given_role_needs_no_permission_to_read_roles() {
     assert!(refused.to_string().contains("role"), "{refused}");
     assert!((0..100).any(|_| passes.delete_all(true, &mut |_| {}).expect("EC2 answers")));
     assert!(passes.sees_anything().expect("EC2 answers") && passes.remove_groups(&mut |_| {}).expect("EC2 answers"));
-    assert!(!passes.sees_anything().expect("EC2 answers"), "nothing of the cluster may be left");
+    assert!(!passes.sees_anything().expect("EC2 answers"), "all of the cluster's resources must be gone");
     let ours = [Filter::tag(tags::CLUSTER, there.cluster.to_string())];
     assert!(cloud.client("AWS").describe_security_groups(&[], &ours).expect("EC2 answers").is_empty());
 }

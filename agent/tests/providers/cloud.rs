@@ -1,5 +1,4 @@
-//! Helpers for the tests of the AWS provider. These tests use a test cloud, which consists of the AWS simulator moto and a proxy in front
-//! of it that can inject faults.
+//! Helpers for the tests of the AWS provider. These tests use a test cloud: the AWS simulator moto, behind a proxy that can inject faults.
 
 use crate::running::Running;
 use sigv4_ec2::{Client, Credentials, Filter};
@@ -16,7 +15,7 @@ impl Cloud {
         self.client_at("AWS_ENDPOINT_URL_EC2", user)
     }
 
-    /// A client with the keys that a machine with this role gets.
+    /// A client with the keys that AWS gives to a machine with this role.
     pub fn client_of_role(&self, role: &str) -> Client {
         let keys = self.0.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#));
         let keys: serde_json::Value = serde_json::from_str(&keys).expect("the answer is JSON");

@@ -28,7 +28,7 @@ pub trait Stage: Sync {
         FirstLaunch::default()
     }
 
-    /// Number of machines that cost money now, as the provider would bill them.
+    /// The number of machines that the provider would bill for right now.
     fn billed(&self) -> usize;
 
     /// Arranges that the next launch succeeds but its answer is lost.
@@ -78,7 +78,7 @@ pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
     stage.lose_next_answer();
     let request = stage.request(2);
     let mut launched = None;
-    // The leader repeats a launch that got no answer.
+    // Repeat the launch until it is answered, as the leader does.
     until("the launch is answered", || {
         launched = stage.provider().launch(&request).ok();
         launched.is_some()

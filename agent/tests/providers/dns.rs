@@ -69,5 +69,5 @@ fn records_that_somebody_else_has_set_are_never_changed() {
         assert_eq!((set(name, &[]), values(name)), (Ok(()), vec!["198.51.100.1".to_owned()]), "{name}");
         assert!(values(&format!("_disco.{name}")).is_empty());
     }
-    assert!(set("b.example", &["192.0.2.1"]).is_err() && set("b.example", &[]).is_ok(), "there is no zone");
+    assert!(set("b.example", &["192.0.2.1"]).is_err() && set("b.example", &[]).is_ok(), "without a zone, only a removal may succeed");
 }

@@ -1,4 +1,4 @@
-//! Tests the hosts provider, whose machines exist already. A listening socket simulates the node on each machine.
+//! Tests the hosts provider, which uses existing machines. A listening socket simulates the node on each machine.
 
 use crate::conformance::{self, Stage};
 use agent::{

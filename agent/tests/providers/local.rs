@@ -24,7 +24,7 @@ use std::{
 const CLUSTER: ClusterId = ClusterId(0x0123_4567_89ab_cdef);
 const LAUNCHER: &str = "LOCAL_PROVIDER_LAUNCHER";
 
-/// A project folder. Its instances end when it is dropped.
+/// A project folder. Dropping this value terminates the project's instances.
 struct Project {
     folder: tempfile::TempDir,
 }
@@ -34,10 +34,10 @@ impl Project {
         Project::with_task("exec sleep 1000")
     }
 
-    /// `task` is the shell command that the script runs when its process has been recorded.
+    /// `task` is the shell command that the script runs once the provider has recorded its pid.
     fn with_task(task: &str) -> Project {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // In the background, sh connects stdin to /dev/null. So the script passes its stdin on as file descriptor 3.
+        // sh redirects the stdin of a background job to /dev/null. So the script passes its own stdin to the job as file descriptor 3.
         let script = format!(
             "#!/bin/sh\n[ \"$1 $2 $3\" = '--detach --await-record --config' ] || exit 9\n[ -r \"$4\" ] || exit 8\nexec 3<&0\n\
              (read go <&3 || exit 0; exec 3<&-; cd {}; exec sh -c 'echo $$ >>started; {task}') >/dev/null &\necho $!\n",
@@ -215,8 +215,8 @@ fn a_call_completes_the_work_of_a_killed_one() {
     provider.launch(&request(2)).expect("a folder without a process gets one");
     assert_eq!(states(&project), [("i-2".into(), InstanceState::Running)]);
 
-    // Simulate a termination that was killed after it had marked the instance. The provider must refuse launches, and another termination
-    // must finish the work.
+    // Simulate a `terminate` call that was killed after it had marked the instance as terminated. The provider must refuse launches, and a
+    // second `terminate` must finish the work.
     fs::write(project.root().join("instances/i-2.terminated"), request(2).operation.to_string()).expect("the file can be written");
     provider.launch(&request(2)).expect_err("a terminated instance cannot be launched");
     provider.start("i-2").expect_err("a terminated instance cannot be started");
@@ -303,7 +303,7 @@ fn a_log_that_grew_too_large_keeps_its_newest_half() {
     assert!(kept.len() <= 512 * 1024 && kept.starts_with("line ") && lines.ends_with(&kept), "{} bytes", kept.len());
 }
 
-/// The code of the process that the next test kills. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that the next test kills. Does nothing when run as a normal test.
 #[test]
 fn launcher() {
     let Ok(folder) = env::var(LAUNCHER) else { return };
@@ -373,7 +373,7 @@ impl Stage for LocalStage {
     }
 
     fn lose_next_answer(&self) {
-        // There is no network that could lose an answer. Ignoring the answer has the same effect.
+        // There is no network that could lose an answer. So launch the instance and ignore the answer, which has the same effect.
         let _ = self.provider().launch(&self.request(2));
     }
 }

@@ -1,4 +1,4 @@
-//! Tests each provider: the guarantees that all providers must give, and the functions that only one provider has.
+//! Tests each provider: the guarantees that all providers must give, and the features that are specific to each provider.
 
 mod aws;
 mod cloud;

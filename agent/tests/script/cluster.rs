@@ -1,5 +1,5 @@
-//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and which functions of the script
-//! the node calls later.
+//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and how the node later calls the
+//! script's functions.
 
 use std::time::Duration;
 

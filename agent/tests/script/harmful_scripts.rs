@@ -1,4 +1,4 @@
-//! Harmful scripts: each is stopped with a clear message, and the next script still works.
+//! Tests harmful scripts. Each must be stopped with a clear message, and the next script must still work.
 
 use std::time::{Duration, Instant};
 
@@ -62,7 +62,7 @@ fn init_has_a_deadline_and_bootstrap_has_none() {
     let source =
         "export async function init() { await delay(600000); } export async function bootstrap() { return await delay(2000) > 0; }";
     let mut options = options(memory(&[("client.js", source)]));
-    // The same limit applies to loading the script.
+    // This limit also applies to loading the script, so it must not be too short.
     options.limits.init = Duration::from_millis(1500);
     let session = Session::default();
     smol::block_on(async {
@@ -148,7 +148,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
 
 #[test]
 fn the_executor_and_its_programs_end_with_their_parent() {
-    // This test runs a second copy of itself. That copy is the executor's parent process, which the test then kills.
+    // This test runs a second copy of itself. That copy becomes the executor's parent process, and the test then kills the copy.
     if std::env::var_os("SCRIPT_TEST_PARENT").is_some() {
         let source = "export async function bootstrap() { run('sleep', ['600']); console.log('started'); for (;;) {} }";
         let mut options = options(memory(&[("client.js", source)]));

@@ -1,4 +1,4 @@
-//! Scripts with mistakes: the error message names each mistake, mostly with file and line.
+//! Tests scripts with mistakes. The error message must name each mistake, in most cases with its file and line.
 
 use agent::drivers::script::{Modules, ScriptHost};
 use serde_json::json;
@@ -141,7 +141,7 @@ fn files_of_a_folder_are_bounded_and_stay_inside_it() {
     write("large.js", &format!("export const x = 1; //{}", "x".repeat(300 * 1024)));
     write("binary.js", "");
     std::fs::write(folder.path().join("binary.js"), [0xff, 0xfe]).expect("the file can be written");
-    // The limit of 64 modules includes client.js and the module with the imports, so that module imports `modules - 2` others.
+    // The limit of 64 modules includes client.js and the importing module itself. That leaves `modules - 2` imports.
     for modules in [64, 65] {
         let imports: String = (2..modules).map(|n| format!("import './m{n}.js';\n")).collect();
         (2..modules).for_each(|n| write(&format!("m{n}.js"), ""));

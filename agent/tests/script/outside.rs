@@ -1,4 +1,4 @@
-//! Tests the functions with which scripts reach other programs: `fetch` with real sockets, `run` with real programs, and their limits.
+//! Tests `fetch` and `run`, which let scripts reach other programs, and their limits. The tests use real sockets and real programs.
 
 use std::{
     future::Future,

@@ -71,7 +71,7 @@ pub async fn bootstrap(options: ScriptOptions, session: &Session) -> Result<Valu
     host.call("bootstrap", Vec::new(), session).await
 }
 
-/// Runs a client.js with this source. Returns its result or the error message, and the host with the recorded calls.
+/// Runs a client.js with this source. Returns the script's result or error message, together with the host that recorded its calls.
 pub fn seen(source: &str) -> (Result<Value, String>, Session) {
     let session = Session::default();
     let result = smol::block_on(bootstrap(options(memory(&[("client.js", source)])), &session));
@@ -103,7 +103,7 @@ pub fn is_dead(pid: u32) -> bool {
 pub fn children(parent: u32) -> Vec<u32> {
     let is_child = |pid: &u32| {
         let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        // After the name in parentheses come the state and the parent's id (proc_pid_stat(5)).
+        // The name in parentheses is followed by the state and the parent's id (proc_pid_stat(5)).
         stat.rsplit_once(") ").and_then(|(_, rest)| rest.split(' ').nth(1)?.parse().ok()) == Some(parent)
     };
     let pids =

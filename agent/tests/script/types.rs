@@ -1,4 +1,4 @@
-//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use this file for completion.
+//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use those declarations for completion.
 
 use std::{collections::BTreeSet, future::Future, path::PathBuf, pin::Pin};
 

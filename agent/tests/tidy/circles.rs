@@ -1,6 +1,6 @@
 //! Finds import cycles ("circles") between modules.
 //!
-//! The search compares the modules that are in the same folder. A folder counts as one module with everything in it, so two folders that
+//! The search looks at imports between sibling modules. A folder and everything in it count as one module, so two folders that
 //! import each other are a circle, too. The folder's own file (`mod.rs`) and the modules in the folder may import each other: this is not
 //! reported as a circle.
 
@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 type Path = Vec<String>;
 
-/// Longest chain of re-exports that is followed.
+/// The search follows at most this many re-exports in a row.
 const EXPORTS_MAX: usize = 8;
 
 /// The keywords that introduce an item's name.
 const ITEMS: [&str; 9] = ["const", "enum", "fn", "mod", "static", "struct", "trait", "type", "union"];
 
-/// The modules of one crate by their paths. The crate's root module has an empty path.
+/// The modules of one crate, keyed by path. The crate's root module has an empty path.
 #[derive(Default)]
 pub struct Modules(BTreeMap<Path, Module>);
 
@@ -105,8 +105,8 @@ impl Modules {
         graphs
     }
 
-    /// Returns the module that defines `path`, where `path` is written in the module `from`. Returns `None` if the definition is in another
-    /// crate.
+    /// Resolves `path` as it appears in the module `from`. Returns the module that defines the item, or `None` if the definition is in
+    /// another crate.
     fn resolve(&self, from: &[String], path: &[String], exports: usize) -> Option<Path> {
         let mut at = from.to_vec();
         let mut names = path;
@@ -127,7 +127,7 @@ impl Modules {
                 continue;
             }
             at.pop();
-            // If a folder's file only re-exports a name, the name belongs to the module that defines it.
+            // If a folder's `mod.rs` merely re-exports a name, the name belongs to the module that defines it.
             return Some(self.resolve_import(&at, &names[index..], exports).unwrap_or(at));
         }
         Some(at)
@@ -250,7 +250,7 @@ fn a_circle_is_found_however_it_is_written() {
     assert_eq!(circles(&[("lib.rs", "mod top; mod low; use top::Top;"), ("top.rs", "use crate::{low::Low};"), below]), [""; 0]);
     let back = ("low.rs", "fn up() { crate::top::call::<u8>() }");
     assert_eq!(circles(&[("top.rs", "use super::low as l;"), back]), [": low uses crate::top::call, top uses super::low"]);
-    // A circle over three modules, one of which is used through a re-export in its folder's file.
+    // A circle of three modules. One of them is imported through a re-export in `mod.rs`.
     let files = [
         ("net/mod.rs", "pub use wire::{self, Frame};"),
         ("net/wire.rs", "use crate::disk::{File as F, Folder};"),
@@ -267,7 +267,7 @@ fn a_circle_is_found_however_it_is_written() {
         ("net/wire.rs", "use crate::net; fn up() { Vec::<u8>::new(); net::api::call() }"),
     ];
     assert_eq!(circles(&files), ["net: net/api uses super::wire, net/wire uses net::api::call"]);
-    // The folder's file re-exports all names of two modules, and one of these defines the name.
+    // `mod.rs` re-exports everything from two modules, and one of those modules defines the imported name.
     let files = [
         ("net/mod.rs", "pub use wire::*; pub use api::*;"),
         ("net/api.rs", "use super::links; pub struct Api;"),

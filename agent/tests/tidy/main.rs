@@ -25,7 +25,7 @@ struct Source {
 }
 
 impl Source {
-    /// Lines of code with their numbers. Leaves out comments, and the tests at the end of a file.
+    /// Returns the lines of code with their line numbers. Skips comments, and also the tests at the end of the file.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines: Vec<&str> = self.text.lines().collect();
         // The code ends at an inline test module. It does not end at `#[cfg(test)] mod tests;`, because that line only names a file with
@@ -50,7 +50,7 @@ fn without_comment(line: &str) -> &str {
     line.find("//").map_or(line, |at| &line[..at])
 }
 
-/// Leaves out string literals, because a name in another format or protocol may happen to match a banned Rust name.
+/// Leaves out string literals, because they may contain a name from another format or protocol that happens to match a banned Rust name.
 fn without_texts(line: &str) -> String {
     line.split('"').step_by(2).collect::<Vec<_>>().join("\"\"")
 }
@@ -202,7 +202,7 @@ fn each_library_is_used_in_one_place() {
     for (rule, home, words) in rules {
         assert_none(rule, uses(&["agent/src/", "agent/core/src/", "ctl/src/"], &[home, &["ctl/src/"][..]].concat(), words));
     }
-    assert_none("ctl may not use Boa, redb and raft-rs directly", uses(&["ctl/src/"], &[], &["boa_engine", "use redb", "eraftpb"]));
+    assert_none("ctl may not use Boa, redb or raft-rs directly", uses(&["ctl/src/"], &[], &["boa_engine", "use redb", "eraftpb"]));
 }
 
 #[test]
@@ -229,7 +229,7 @@ fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
             broken.push(format!("{}: allows unsafe code", source.path));
         }
     }
-    assert_none("unsafe only in drivers/syscall/, each with a SAFETY sentence", broken);
+    assert_none("unsafe code must be in drivers/syscall/, and each block needs a SAFETY comment", broken);
 }
 
 #[test]
@@ -244,12 +244,12 @@ fn source_files_are_short_and_begin_with_their_purpose() {
             broken.push(format!("{}: does not begin with a `//!` comment, which says why the file exists", source.path));
         }
     }
-    assert_none("a source file has one purpose, and its first comment says which", broken);
+    assert_none("a source file must have one purpose, and its first comment must state it", broken);
 }
 
 #[test]
 fn there_are_no_todo_comments() {
-    // The words are joined here, so that the test does not find them in its own file.
+    // Each word is split in two, so that the test does not find it in its own file.
     let words = [["#[ign", "ore"], ["TO", "DO"], ["FIX", "ME"], ["allow(dead", "_code)"], ["unimpl", "emented!"], ["to", "do!("]]
         .map(|parts| parts.concat());
     let mut broken = Vec::new();
@@ -278,7 +278,7 @@ fn the_code_map_is_complete() {
     assert_none("folders missing from the code map", missing);
 }
 
-/// Folders below a package's `src/`, as the code map names them: `drivers/store/`.
+/// Collects the folders below a package's `src/`, written as in the code map: `drivers/store/`.
 fn modules(source: &Path, into: &mut Vec<String>) {
     let mut files = Vec::new();
     collect(source, &mut |_| true, &mut files);

@@ -1,5 +1,5 @@
-//! Makes completion scripts for shells from the command table. The scripts complete commands, flags, and flag values that come from a fixed
-//! list. They also complete the names of the cluster's services, nodes and other objects.
+//! Generates shell completion scripts from the command table. The scripts complete commands and flags, and a flag's value if the flag has a
+//! fixed list of choices. They also complete the names of the cluster's services, nodes and other objects.
 
 use super::table::{self, Shell, Spec};
 use std::collections::BTreeMap;
@@ -32,14 +32,14 @@ fn next_words() -> BTreeMap<String, Vec<&'static str>> {
 #[cfg(test)]
 pub const KINDS: [&str; 7] = ["services", "tasks", "nodes", "instances", "volumes", "images", "projects"];
 
-/// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if it cannot list them.
+/// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if there is no such list.
 fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     match (spec.words, operand) {
         (_, "SERVICE" | "TARGET") => Some("services"),
         (_, "TASK") => Some("tasks"),
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
-        (["volume", "inspect" | "rm" | "move" | "backup" | "restore" | "password"], "NAME") => Some("volumes"),
+        (["volume", "inspect" | "rm" | "move" | "backup" | "copies" | "restore" | "password"], "NAME") => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),
         (["project", "rm"], "NAME") => Some("projects"),
         _ => None,

@@ -38,7 +38,7 @@ pub struct Invocation {
 /// Parses the command-line arguments, which must not include the program's name.
 ///
 /// # Errors
-/// The message names the first word that is wrong or missing. If a valid word is similar to a wrong one, the hint suggests it.
+/// The message names the first word that is wrong or missing. If the wrong word resembles a valid one, the hint suggests the valid one.
 pub fn parse(arguments: impl IntoIterator<Item = OsString>) -> Result<Invocation, Failure> {
     use lexopt::Arg::{Long, Short, Value};
     let mut parser = lexopt::Parser::from_args(arguments);

@@ -3,7 +3,7 @@
 use crate::terminal::message::Failure;
 use std::collections::BTreeMap;
 
-/// A row of the table: one command. `Command` is what its parser returns.
+/// A row of the table: one command. The type parameter `Command` is what `parse` returns.
 pub struct Spec<Command> {
     /// The words of the command, for example `["node", "ls"]`.
     pub words: &'static [&'static str],
@@ -11,7 +11,7 @@ pub struct Spec<Command> {
     pub flags: &'static [Flag],
     /// One line for the list of commands.
     pub summary: &'static str,
-    /// More text for the help of this command. May be empty.
+    /// Additional text for this command's `--help`. May be empty.
     pub about: &'static str,
     pub parse: fn(&ParsedArguments) -> Result<Command, Failure>,
 }

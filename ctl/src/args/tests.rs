@@ -7,8 +7,7 @@ fn read(line: &str) -> Result<Invocation, Failure> {
     parse(line.split_whitespace().map(OsString::from))
 }
 
-/// Checks which command the parser returns for each line. The test cases for each command are in the file in `table/` that defines the
-/// command.
+/// Checks which command the parser returns for each line. Each file in `table/` has the test cases for its own commands.
 pub fn each_line_means<const N: usize>(table: [(&str, Command); N]) {
     for (line, command) in table {
         assert_eq!(read(line).map(|i| i.command), Ok(command), "{line}");

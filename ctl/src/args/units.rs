@@ -1,4 +1,4 @@
-//! Parses values with a unit, as people type them.
+//! Parses times and durations as people type them, like `14:30` or `5m`.
 
 use crate::terminal::local_time::{self, LocalTime};
 use crate::terminal::message::Failure;
@@ -31,7 +31,7 @@ pub fn since(text: &str) -> Result<Since, Failure> {
     })
 }
 
-/// A duration in milliseconds, more than 0.
+/// Parses a duration that must be greater than 0. Returns milliseconds.
 ///
 /// # Errors
 /// The text is not a number with a unit of time, or the duration is 0.

@@ -30,7 +30,7 @@ impl Access {
         Access { cluster, addresses, managers, ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
 
-    /// Reads this folder's own access from its `.disco/`.
+    /// Reads the access data from this folder's `.disco/`.
     ///
     /// # Errors
     /// The folder has no cluster or no certificate, or its files are damaged.
@@ -60,7 +60,7 @@ impl Access {
         Ok(access)
     }
 
-    /// Writes the access to the `.disco/` of a folder.
+    /// Writes the access data into a folder's `.disco/`.
     ///
     /// # Errors
     /// The folder belongs to another cluster, or it is the folder that created this cluster, or a file cannot be written.

@@ -20,7 +20,7 @@ use std::time::Duration;
 const PIECE: usize = 64 * 1024;
 /// How many pieces of the archive may be read ahead and queued for sending.
 const AHEAD: usize = 4;
-/// How often to show how much was sent.
+/// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 
 /// A file or a pipe with an image.
@@ -52,7 +52,7 @@ impl Archive {
         }
     }
 
-    /// Waits for the first bytes of the archive, which `docker save` may take a long time to write. Returns `None` if the archive is empty.
+    /// Waits for the first bytes of the archive, because `docker save` may be slow to start. Returns `None` if the archive is empty.
     ///
     /// # Errors
     /// The same errors as read(2).
@@ -114,7 +114,7 @@ impl Archive {
                     return Err(match owner(name) {
                         Some(_) if is_image_name(name) => failure,
                         // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.
-                        Some(_) => failure.hint("`docker save IMAGE -o FILE` writes an archive for this"),
+                        Some(_) => failure.hint("`docker save IMAGE -o FILE` writes a suitable archive"),
                         None => failure.hint(format!("docker save {name} | disco image push {name}")),
                     });
                 }
@@ -133,8 +133,8 @@ impl Archive {
             piece = Vec::with_capacity(PIECE);
             match (&mut self.from).take(PIECE as u64).read_to_end(&mut piece) {
                 Ok(_) => {}
-                // Pass the sender `pieces` along with the error, because dropping the sender would end the request. If the request ended
-                // here, the archive would seem complete.
+                // Send `pieces` together with the error instead of dropping it. Dropping this sender would end the request, and the archive
+                // would then seem complete.
                 Err(error) => return drop(failed.send_blocking((error, pieces))),
             }
         }

@@ -13,7 +13,7 @@ use agent::drivers::{
 use agent::model::limits::CERTIFICATE_BACKDATE_MS;
 use proto::v1;
 
-/// The cluster allows names of up to 64 bytes, and some characters take more than one byte.
+/// This is below the cluster's limit of 64 bytes for a name, because some characters take more than one byte.
 const NAME_CHARS_MAX: usize = 48;
 const UNLISTED_AGAIN_MS: u64 = 3_600_000;
 
@@ -35,7 +35,7 @@ pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
     pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
 }
 
-/// Asks a node for a certificate for this folder's key. Returns the certificate and the addresses of the managers. If the folder has no
+/// Asks a node to issue a certificate for this folder's key. Returns the certificate and the managers' addresses. If the folder has no
 /// key, this function creates a key first. `name`: the name for the list of administrators, if the key is not on that list yet.
 ///
 /// # Errors
@@ -80,9 +80,10 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate if renewal is due. Renewal is due after half of the certificate's lifetime, or if the certificate was
-/// issued before the cluster kept a list of administrators. Renewal is also due while a new CA replaces the old CA (`change`), and after
-/// that replacement. The folder trusts both CAs from the time the new CA starts signing until the cluster drops the old CA.
+/// Renews this folder's certificate if it is past half of its lifetime, or was issued before the cluster kept a list of administrators.
+///
+/// Also renews it during and after a CA rotation. `change` is the rotation in progress, if any. The folder trusts both CAs from the time
+/// the new CA starts signing until the cluster drops the old CA.
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
     let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
@@ -102,7 +103,7 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
     if is_old || is_behind { renew(context, client).await } else { Ok(()) }
 }
 
-/// Asks a trusted manager for a new certificate for this folder.
+/// Asks a trusted manager to issue a new certificate for this folder.
 ///
 /// # Errors
 /// The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.

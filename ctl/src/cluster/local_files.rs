@@ -108,14 +108,14 @@ impl LocalFiles {
     }
 }
 
-/// Whether a missing path is probably a file, like `nginx.conf` or `Caddyfile`. For such a path, `disco` reports an error. Docker would
-/// create a folder there, and the program in the container would fail for no obvious reason.
+/// Whether a missing path is probably a file, like `nginx.conf` or `Caddyfile`. For such a path, `disco` reports an error. Docker, in
+/// contrast, would create a folder there, and the program in the container would fail for no obvious reason.
 fn is_named_like_a_file(path: &str) -> bool {
     Path::new(path).extension().is_some() || path.ends_with("file")
 }
 
 fn missing(path: &str, written: bool) -> Failure {
-    let failure = Failure::negative(format!("{path} does not exist, and cluster.js gives it to a container"));
+    let failure = Failure::negative(format!("{path} does not exist, but cluster.js mounts it into a container"));
     match written {
         true => failure.hint(format!("create this file; if you meant an empty folder: mkdir {path}")),
         false => failure.hint("create this file or folder; its path is relative to the folder of cluster.js"),

@@ -1,7 +1,7 @@
 //! Sends the images that come from files or folders in the project folder. cluster.js declares such an image with `image: "./app.tar"` or
 //! `build: "."`.
 //!
-//! Before `disco apply` sends the modules, it sends these images. For a folder, the image is built on this machine with Docker, Podman or
+//! `disco apply` sends these images before it sends the modules. For a folder, the image is built on this machine with Docker, Podman or
 //! Buildah. The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
 
 use super::archive::Archive;
@@ -23,7 +23,7 @@ use std::process::{Command, Stdio};
 
 const SENT: &str = "images";
 
-/// The programs that can build an image, and how each writes an archive. `disco` tries them in this order.
+/// The programs that can build an image, each with the arguments that make it write an archive. `disco` tries them in this order.
 const BUILDERS: [(&str, &[&str], &str); 3] =
     [("docker", &["save"], ""), ("podman", &["save"], ""), ("buildah", &["push", "-q"], "docker-archive:/dev/stdout")];
 
@@ -81,7 +81,7 @@ impl Source {
         Ok(Source { path, id: digest.as_str().to_owned(), builder: None })
     }
 
-    /// Builds the image with the first builder program that is installed. Its output goes to standard error.
+    /// Builds the image with the first builder program that is installed. The builder's output goes to standard error.
     async fn build(path: PathBuf) -> Result<Source, Failure> {
         let cannot = || Failure::negative(format!("cannot build the image of {}", path.display()));
         // The program writes the image's id into this new file.

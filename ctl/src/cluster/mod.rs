@@ -1,4 +1,4 @@
-//! How `disco` uses a cluster: the certificate, the requests, and the wait until the cluster has done what was requested.
+//! How `disco` talks to a cluster: it shows a certificate, sends requests, and waits until the cluster has carried them out.
 
 pub mod access;
 pub mod archive;

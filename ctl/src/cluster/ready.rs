@@ -8,8 +8,8 @@ use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
-/// How long to wait for the right number of voters when all nodes are ready. The wait needs a limit because the cluster may never reach
-/// this number: some nodes are only allowed to be workers, and workers do not vote.
+/// How long to wait for the right number of voters once all nodes are ready. The wait needs a limit because the cluster may never reach
+/// this number: some nodes are not allowed to become managers, and only managers vote.
 const VOTES_MAX: Duration = Duration::from_secs(15);
 
 pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, CallError> {
@@ -37,9 +37,11 @@ impl NotReady {
     }
 }
 
-/// Waits until `nodes` nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most [`VOTES_MAX`] for the
-/// right number of voters. Calls `tell` after each change. Call this only after [`set`] has returned. Before that, the leader may still
-/// report the old number of nodes, which would look like a change by another client.
+/// Waits until the requested number of nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most
+/// [`VOTES_MAX`] for the right number of voters. Calls `tell` after each change.
+///
+/// The caller must wait for [`set`] to return first. Until then, the leader may still report the old number of nodes, which would look like
+/// a change by another client.
 ///
 /// # Errors
 /// There was no progress for two minutes, no node answers, or the cluster was scaled to another number.

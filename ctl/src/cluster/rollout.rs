@@ -37,7 +37,7 @@ pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
 /// Waits until the leader has run the `configure` function from this version of the modules.
 ///
 /// # Errors
-/// The script failed and nothing was changed, other modules were applied in the meantime, or the leader did not run the script in time.
+/// The script failed (so nothing was changed), other modules were applied in the meantime, or the leader did not run the script in time.
 pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) -> Result<v1::Status, Failure> {
     let what = "the script was not loaded";
     let started = Instant::now();
@@ -64,7 +64,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
     }
 }
 
-/// Waits until each of these services either runs as declared or has failed to. Calls `tell` after each change. Returns the last status.
+/// Waits until each of these services has either failed or is running as declared. Calls `tell` after each change. Returns the last status.
 ///
 /// # Errors
 /// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
@@ -113,8 +113,8 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
     }
 }
 
-/// Returns the reasons why the services with tasks on this node cannot place tasks on other nodes. Problems of other services do not affect
-/// the drain.
+/// Returns the reasons why this node's tasks cannot be replaced on other nodes. Ignores services that have no task on this node, because
+/// their problems do not affect the drain.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
     let on_node = status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
     on_node.flat_map(|s| s.unplaced.iter().map(|why| format!("{}: {why}", s.name))).collect()
@@ -127,10 +127,10 @@ fn unanswered(error: CallError) -> Failure {
 /// The progress that was reported so far.
 #[derive(Default)]
 struct Reported {
-    /// The last line about each service.
+    /// The last line that was reported for each service.
     lines: BTreeMap<String, String>,
-    /// The version of each service when the wait began. If the version changes later, another client or a rollback has replaced the version
-    /// being waited for, and the wait for this service fails.
+    /// The version of each service when the wait began. If the version changes later, the wait for this service fails, because another
+    /// client or a rollback has replaced the awaited version.
     versions: BTreeMap<String, u64>,
     moved: Option<Instant>,
 }
@@ -157,8 +157,8 @@ impl Reported {
             let progress = Progress::of(service, &status.nodes);
             let first = *self.versions.entry(name.clone()).or_insert(service.version);
             if let Some(failure) = stopped(service, &progress, first) {
-                // Report the failure instead of the progress. The tasks may start and end again and again, and each change
-                // would extend the wait.
+                // Report the failure instead of the progress. The tasks may keep restarting, and each restart would count as progress and
+                // extend the wait.
                 self.tell(&mut seen, name, failure.what().to_owned());
                 failed.push(failure);
                 continue;
@@ -169,7 +169,7 @@ impl Reported {
             }
         }
         let still = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed());
-        // A task that is ending makes room for another one, so wait longer.
+        // A task that is stopping will soon make room for another one, so the short limit does not apply to its service.
         let is_ending = |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
         let limit = if late.iter().all(|(service, _)| !service.unplaced.is_empty() && !is_ending(service)) {
             UNPLACED_MAX
@@ -213,8 +213,8 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     Some(all.hint("`disco service inspect` and `disco logs` show the details of each"))
 }
 
-/// Returns a failure if the service will never run the awaited version `first`. That happens if the update has stopped, or if another
-/// version has replaced `first`.
+/// Returns a failure if the service will never run `first`, the awaited version. That happens if the update has stopped, or if another
+/// version has replaced it.
 fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Failure> {
     let name = &service.name;
     if service.version != first {
@@ -334,7 +334,7 @@ mod tests {
         service.tasks[2].node = status.nodes[1].id.clone();
         status.services = vec![service];
         assert_eq!(status.nodes[1].state, "lost");
-        assert!(reported.compare(&status, &names()).settled, "tasks on a lost node do not count");
+        assert!(reported.compare(&status, &names()).settled, "tasks on a lost node must not count");
     }
 
     #[test]
@@ -364,14 +364,14 @@ mod tests {
         status.services = vec![web, samples::service("api", 1, "going", &[("starting", 2, true)]), big];
         let mut reported = Reported::default();
         let seen = reported.compare(&status, &names);
-        assert_eq!((seen.settled, seen.failure), (false, None), "api still makes progress");
+        assert_eq!((seen.settled, seen.failure), (false, None), "the wait must continue while api makes progress");
         assert_eq!(seen.lines[0], "the update of service `web` to version 1 stopped");
         status.services[0].tasks[0].state = "running".into();
-        assert_eq!(reported.compare(&status, &names).lines, Vec::<String>::new(), "a failure is reported once");
+        assert_eq!(reported.compare(&status, &names).lines, Vec::<String>::new(), "a failure must be reported only once");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        assert_eq!(reported.compare(&status, &names).failure, None, "the wait for api continues");
+        assert_eq!(reported.compare(&status, &names).failure, None, "the wait for api must continue");
         status.services[1] = samples::service("api", 1, "done", &[("running", 2, true)]);
-        assert_eq!(reported.compare(&status, &names).failure, None, "api has just made progress");
+        assert_eq!(reported.compare(&status, &names).failure, None, "the wait must not fail right after api made progress");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
         let failure = reported.compare(&status, &names).failure.expect("two services do not run").in_one_line();
         assert!(failure.starts_with("2 services do not run as they should: the update of service `web`"), "{failure}");

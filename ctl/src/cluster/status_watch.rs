@@ -10,9 +10,9 @@ use proto::with_timeout;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
-/// If nothing changes, the caller gets the same status again after this time, so that it can check its own time limits.
+/// If nothing changes, the caller gets the same status again at this interval, so that it can check its own time limits.
 pub const QUIET: Duration = Duration::from_millis(250);
-/// After this time without a new status, an ordinary read finds out whether the cluster still answers. The stream alone cannot show this: a
+/// If no new status arrives for this long, an ordinary read checks whether the cluster still answers. The stream alone cannot show this: a
 /// node that hangs or has lost the leader sends nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
 /// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
@@ -23,7 +23,7 @@ const OPEN_MAX: Duration = Duration::from_secs(1);
 pub struct StatusWatch {
     last: Option<v1::Status>,
     stream: Option<Streaming<v1::ReadReply>>,
-    /// When a node sent the last status.
+    /// When the last status arrived from a node.
     heard: Option<Instant>,
 }
 
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_change_between_the_first_read_and_the_stream_is_not_lost() {
         play(vec![vec![Some(at(2)), Some(at(3)), None]], async |watch, client, _| {
-            assert_eq!(terms(watch, client).await, [1, 2, 3, 3], "without a change, the caller gets the same status again");
+            assert_eq!(terms(watch, client).await, [1, 2, 3, 3], "without a change, the caller must get the same status again");
         });
     }
 
@@ -145,7 +145,7 @@ mod tests {
             while terms(watch, client).await == [1] {
                 assert!(began.elapsed() < 2 * SILENT_MAX, "the silent stream must be replaced in time");
             }
-            assert_eq!(terms(watch, client).await, [3], "another stream was opened");
+            assert_eq!(terms(watch, client).await, [3], "another stream must have been opened");
         });
     }
 

@@ -15,9 +15,9 @@ pub struct Watcher {
     stream: Option<Streaming<v1::ReadReply>>,
     /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
     answered: bool,
-    /// The time at which a stream first ended or failed since the last answer.
+    /// The first time after the last answer that a stream ended or failed.
     refused_since: Option<Instant>,
-    /// The most recently printed reason why no node answers. It is kept so that the same reason is not printed twice in a row.
+    /// Why no node answers, as last printed. Kept so that the same reason is not printed twice in a row.
     told: String,
 }
 
@@ -39,8 +39,8 @@ impl Watcher {
     }
 
     /// Waits for the next answer. After the watcher switches to another node, it may return the previous answer again. Dropping the future
-    /// loses no answer. If all nodes stop answering after the first answer has arrived, this function prints the reason to stderr and keeps
-    /// trying.
+    /// loses no answer. Once the first answer has arrived, this function no longer gives up when no node answers: it prints the reason to
+    /// stderr and keeps trying.
     ///
     /// # Errors
     /// The request was refused, or no node has answered within the client's time limit.

@@ -13,16 +13,16 @@ use crate::terminal::text::plain;
 use std::fs;
 use std::path::Path;
 
-/// The first line of the function that declares the services, as the example files write it.
+/// The first line of the function that declares the services, as it appears in the example files.
 const CONFIGURE: &str = "export function configure(cluster) {\n";
 
 /// A Compose file, and the code that adds its services to cluster.js.
 struct Addition {
     stack: Stack,
-    /// The name that cluster.js imports.
+    /// The identifier under which cluster.js imports the stack.
     name: String,
     import: String,
-    /// With `--eject`: the name and text of a new module beside cluster.js, which declares the services in JavaScript.
+    /// With `--eject`: the name and text of a new module that declares the services in JavaScript. It is written beside cluster.js.
     module: Option<(String, String)>,
 }
 
@@ -92,7 +92,7 @@ impl Addition {
         }
         for network in stack.networks.keys() {
             let network = plain(network);
-            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name these in `links`"));
+            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name them in `links`"));
         }
         let module = format!("{}.js", stack.name);
         let text = format!("// The services of {file}.\nexport function {name}(cluster) {{\n{}}}\n", script::declarations(&stack));

@@ -43,14 +43,14 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     } else if admins.unlisted_until_ms > now {
         let left = age(admins.unlisted_until_ms, now);
         session.out.say(format!(
-            "certificates from before this list are also accepted for another {left}; they appear in the list when they are renewed"
+            "certificates that are older than this list are accepted for another {left}; they appear in the list when they are renewed"
         ));
     }
     Ok(Exit::Done)
 }
 
-/// Gives another folder an administrator's certificate. If the folder already has a key, the certificate is for this key, so that a
-/// repeated call does not add a second administrator.
+/// Gives another folder an administrator's certificate. If the folder already has a key, that key is reused, so that a repeated call does
+/// not add a second administrator.
 pub async fn issue(mut session: ClusterSession, folder: String, name: Option<String>) -> Result<Exit, Failure> {
     let cluster = session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     std::fs::create_dir_all(&folder).map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
@@ -110,7 +110,7 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let reply = session.client.write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last })).await.map_err(|e| e.failure(what))?;
     let let_in: Vec<String> = admins.iter().filter(|admin| admin.issued_by == name).map(|admin| plain(&admin.name)).collect();
     if !let_in.is_empty() {
-        session.out.say(format!("`{shown}` has given certificates to {}, which stay valid", let_in.join(", ")));
+        session.out.say(format!("`{shown}` has given certificates to {}; these certificates stay valid", let_in.join(", ")));
     }
     session.changed(
         &reply,

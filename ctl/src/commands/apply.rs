@@ -1,4 +1,4 @@
-//! `disco apply`: sends cluster.js to the cluster, and waits until the declared services run.
+//! `disco apply`: sends cluster.js to the cluster, and waits until the declared services are running.
 
 use super::{plan, session::ClusterSession};
 use crate::cluster::local_files::LocalFiles;
@@ -33,7 +33,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     if !modules.secrets.is_empty() {
         let names = modules.secrets.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
-        session.out.say(format!("this sets the secrets of the Compose files: {names}; services whose secrets change start again"));
+        session.out.say(format!("this sets the secrets of the Compose files: {names}; a service restarts if one of its secrets changes"));
     }
     if shown.is_empty() {
         session.out.say("nothing to change; loading the script again");
@@ -76,7 +76,7 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
 }
 
 /// The services to wait for: those that change now, and those whose volume is resized. If nothing changes, returns the services that an
-/// earlier apply left unfinished, because a second apply must not report success after an update has stopped.
+/// earlier apply left unfinished. Otherwise a second apply would report success even though an update has stopped partway.
 fn awaited(project: &Project, changes: &[v1::PlannedChange], status: &v1::Status) -> Vec<String> {
     if changes.is_empty() {
         return unfinished(project, status);
@@ -117,8 +117,8 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
             false => difference::lines(&reply.changes, Paint::stderr()).trim_end().to_owned(),
         });
     } else {
-        // The plan has failed, but print only a warning. A user who rolls back already has a problem, and must be able to roll back without
-        // a plan.
+        // Only warn that the plan has failed. A user who asks for a rollback is already in trouble, and must be able to roll back without a
+        // plan.
         session.out.say(format!("warning: cannot find out what would change: {}", crate::terminal::text::plain(&reply.error)));
     }
     let question = format!("Return to the modules from before version {}?", before);

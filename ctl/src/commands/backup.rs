@@ -13,7 +13,7 @@ use crate::terminal::prompt::ask;
 use crate::terminal::text::{age, size};
 use proto::v1::{self, write_request::Op};
 
-/// Copies the volume to another node, or to the bucket of its project.
+/// Copies the volume to another node, or to the project's bucket.
 pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> Result<Exit, Failure> {
     let what = format!("cannot copy volume `{name}`");
     let full = session.project()?.full_name(name);
@@ -33,7 +33,7 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
             if let Some(away) = status.nodes.iter().find(|node| node.id == due.node && !is_alive(node)) {
                 return Err(Failure::negative(what)
                     .because(format!("the target node {} is {}", away.name, away.state))
-                    .hint("try again: another node gets it"));
+                    .hint("try again: the cluster then sends the copy to another node"));
             }
             if let Some(away) = status.nodes.iter().find(|node| volume.is_some_and(|volume| volume.node == node.id) && !is_alive(node)) {
                 let why = format!("{}, which has the volume, is {}", away.name, away.state);
@@ -44,8 +44,8 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
             }
             continue;
         }
-        // The copy may have finished before this process saw it in progress. Then `waits_for` is `None`, so use the most recently changed
-        // repository.
+        // The copy may have finished before this process saw it in progress. In that case `waits_for` is `None`, so use the most recently
+        // changed repository.
         let done = copies.iter().filter(|copies| waits_for.is_none_or(|number| copies.repository == number)).max_by_key(|c| c.changed_ms);
         let done = done.ok_or_else(|| Failure::negative(what.as_str()).because("the volume was removed meanwhile"))?;
         if !done.problem.is_empty() {
@@ -89,8 +89,8 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     let node = match target.to {
         Some(to) => node_named(status, to)?,
         None => {
-            // If the volume's node is down, prefer the node that has another volume of the same service. That volume may already be
-            // restored, and a service needs all its volumes on one node.
+            // If the volume's node is down, prefer a node that has another volume of the same service. The other volume may have been
+            // restored already, and a service needs all its volumes on one node.
             let shared = status.volumes.iter().filter(|other| other.used_by.iter().any(|user| volume.used_by.contains(user)));
             let ready = status.nodes.iter().filter(|node| node.state == "ready").map(|node| &node.id);
             let mut nodes = [volume].into_iter().chain(shared).map(|volume| &volume.node).chain([&copies.node]).chain(ready);
@@ -99,7 +99,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     };
     let old = age(now_ms(), copy.at_ms);
     if name == volume.name {
-        let lost = format!("It lacks later writes to {name}, which stay on {}", name_of(&volume.node, &status.nodes));
+        let lost = format!("Later writes to {name} are not in the copy; they stay on {}", name_of(&volume.node, &status.nodes));
         let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
@@ -117,7 +117,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         let status = watch.next(&mut session.client).await.map_err(|e| e.failure(what.as_str()))?;
         let arriving = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
         // While its data arrives, the new volume is listed among the removed volumes, with a deletion time after its creation time. If the
-        // transfer fails, the cluster deletes the data at once, and this condition becomes false.
+        // transfer fails, the cluster deletes the data at once, and the condition below becomes false.
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             continue;
         }

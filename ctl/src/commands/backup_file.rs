@@ -1,7 +1,7 @@
 //! `disco backup FILE`: writes an encrypted backup of the cluster's state. `disco restore` reads such a file with [`read`].
 //!
-//! The passphrase never leaves this process, which derives a key from it. The cluster stores that key as a secret, and encrypts all later
-//! backups with it.
+//! This process derives a key from the passphrase, and never sends the passphrase itself. The cluster stores the key as a secret, and uses
+//! it to encrypt all later backups.
 
 use super::{secret, session::ClusterSession};
 use crate::folder::context::replace_file;
@@ -71,8 +71,8 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Fails if `path` is a file that is not a backup, or if its folder does not exist. Returns the content of the existing backup, if there is
-/// one.
+/// Returns the content of the backup at `path`, if there is one. Fails if `path` is some other file, or if its parent folder does not
+/// exist.
 fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     match read_whole(path, BACKUP_BYTES_MAX as u64) {
         Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(Some(bytes)),

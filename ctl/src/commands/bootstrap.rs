@@ -17,7 +17,7 @@ use proto::Spawner;
 
 pub async fn run(global: &Global, out: Out, spawner: &Spawner, consent: Consent) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
-    // Check that client.js exists before creating anything, even the lock file.
+    // Before creating anything, even the lock file, check that client.js exists.
     Script::must_be_there(&context)?;
     let mut project = Project::open(context, out, spawner, site_of)?;
     project.consent = consent;
@@ -37,7 +37,7 @@ pub(super) async fn run_scripts(project: Project, loads: bool) -> Result<Project
     Ok(project)
 }
 
-/// Prints the first line of the cluster's status, or all of it as JSON.
+/// Prints the first line of the cluster's status. With `--json`, prints the whole status.
 pub(super) async fn show(mut project: Project) -> Result<Exit, Failure> {
     let out = project.out;
     let Some(status) = project.status_if_any().await? else {

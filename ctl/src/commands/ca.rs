@@ -1,5 +1,5 @@
-//! `disco ca`: who may administer the cluster (`admins.rs`, `connect.rs`), and `disco ca rotate`, which replaces the cluster's certificate
-//! authority (CA) while everything keeps running.
+//! `disco ca`: manages who may administer the cluster (`admins.rs`, `connect.rs`). This file also implements `disco ca rotate`, which
+//! replaces the cluster's certificate authority (CA) while everything keeps running.
 //!
 //! The replacement has several stages. The cluster reports when every node is ready for the next stage, and this command then starts that
 //! stage. Because the command controls the stages, it can get a new certificate for its own folder before the old CA is dropped. After an
@@ -23,7 +23,7 @@ const WHAT: &str = "cannot replace the certificate authority";
 /// With `--force`, a node that is slow but not lost gets this much extra time for a stage.
 const SLOW_MAX: Duration = Duration::from_secs(60);
 
-/// Which nodes each stage waits for, and how long. Nodes that are not lost need only seconds.
+/// Which nodes each stage waits for, and for how long. A node that is not lost completes a stage within seconds.
 struct Wait {
     time_limit: Duration,
     force: bool,
@@ -114,7 +114,7 @@ async fn lead(session: &mut ClusterSession, spawner: &Spawner, progress: &Progre
             let advance = v1::CaAdvance { from: change.stage, force: !waits.is_empty() };
             index = session.client.write(Op::CaAdvance(advance)).await.map_err(|e| e.failure(WHAT))?.index;
             began = Instant::now();
-            // The old stream may still send a status from before this step.
+            // Open a new stream, because the old one may still deliver a status from before this step.
             watch = StatusWatch::default();
         } else if late && (!wait.force || began.elapsed() > wait.time_limit + SLOW_MAX) {
             return Err(Failure::negative("the certificate authority is not replaced yet")

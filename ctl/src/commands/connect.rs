@@ -47,8 +47,8 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
     let key = pki::new_key();
     let csr = pki::new_csr(&key).map_err(|e| broken(&e))?;
     let reply = session.client.issue_admin(csr, &name, deploy.as_ref()).await.map_err(|e| e.failure(CANNOT_ISSUE))?;
-    // An older release does not support single-project certificates, and signs an administrator's certificate instead. So check what the
-    // node signed.
+    // A node with an older release does not support single-project certificates, and signs an administrator's certificate instead. So check
+    // what the node signed.
     let signed = pki::Identity::read(&reply.certificate).map_err(|e| broken(&e))?;
     let is_asked_for = match (&deploy, &signed.subject) {
         (Some(project), pki::Subject::Deploy(_, of)) => project == of,
@@ -67,7 +67,7 @@ pub async fn issue(mut session: ClusterSession, name: Option<String>, deploy: Op
     };
     let cluster = ClusterFile { id: reply.cluster_id, name: reply.cluster, provider };
     let rights = match &deploy {
-        Some(project) => format!("may apply project {project}, whose programs run on your nodes, and do nothing else"),
+        Some(project) => format!("may only apply project {project} (which lets them run programs on your nodes)"),
         None => "administers the cluster".to_owned(),
     };
     session.out.say(format!("everybody who has this line {rights}: keep it as secret as a password; use it with `disco connect FILE`"));

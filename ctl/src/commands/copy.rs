@@ -15,8 +15,8 @@ use std::process::{Child, Command, Stdio};
 const PIECE: usize = 16 * 1024;
 const AHEAD: usize = 4;
 
-/// Extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder. Otherwise it is saved
-/// under the name `$1`.
+/// A shell script that extracts the entry `$2` from the archive on standard input. If `$1` is a folder, the entry goes into that folder.
+/// Otherwise it is saved under the name `$1`.
 ///
 /// The script first unpacks the archive into an empty folder, because a hostile sender could add files that were not requested.
 const UNPACK: &str = r#"set -eu

@@ -79,8 +79,8 @@ fn all_data(status: &v1::Status) -> String {
     if named.is_empty() { "all data".into() } else { format!("all data: {}", named.join(", ")) }
 }
 
-/// Calls the `destroy(cluster)` hook in client.js, if there is one. The hook runs before `disco` terminates any machine, so that the next
-/// `disco destroy` can call the hook again if it fails.
+/// Calls the `destroy(cluster)` hook in client.js, if there is one. The hook runs before `disco` terminates any machine, so that after a
+/// failure of the hook, the next `disco destroy` can call it again.
 async fn run_hook(context: &Context, ops: &Ops) -> Result<(), Failure> {
     if !Script::is_there(context) {
         return Ok(());

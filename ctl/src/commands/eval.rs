@@ -17,7 +17,7 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
     if session.out.json {
         session.out.document(&json!({ "value": to_json(value)? }))?;
     } else {
-        // The leader prints a string with quotes. Print it without them, so that a shell can use it.
+        // The leader prints a string with quotes. Remove the quotes, so that a shell script can use the output.
         session.out.data(serde_json::from_str(&value).unwrap_or(value) + "\n")?;
     }
     Ok(Exit::Done)

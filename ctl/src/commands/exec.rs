@@ -81,8 +81,8 @@ fn read_stdin(to: &Sender<Input>) {
     let _ = to.send_blocking(Input::End(v1::Done {}));
 }
 
-/// Tells the program when the size of the terminal changes. This function never returns, so that the request stays open after the end of
-/// the input.
+/// Tells the program when the size of the terminal changes. This function never returns, which keeps the request open after the input has
+/// ended.
 async fn follow_size(to: Sender<Input>, mut known: Option<v1::TerminalSize>) -> Result<Exit, Failure> {
     loop {
         async_io::Timer::after(RESIZE_LOOK).await;

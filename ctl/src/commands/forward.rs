@@ -57,7 +57,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
         async move {
             if let Err(failure) = forward.carry(&socket).await {
                 forward.out.say(format!("a connection was closed: {}", failure.in_one_line()));
-                // Reset the connection instead of closing it: the program must not mistake a broken connection for a complete answer.
+                // Reset the connection instead of closing it: the local program must not mistake a truncated answer for a complete one.
                 let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
             }
         }
@@ -103,7 +103,7 @@ impl Forward {
                     return;
                 }
             }
-            // The program has broken the connection.
+            // The local program has aborted the connection.
             to.close();
         };
         let receive = async {
@@ -113,7 +113,7 @@ impl Forward {
                         let _ = socket.get_ref().shutdown(Shutdown::Write);
                         return Ok(());
                     }
-                    // The program may close the connection before it has read everything.
+                    // The local program may close the connection before it has read everything.
                     Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => return Ok(()),
                     Ok(Some(_)) => {}
                     Ok(None) => {

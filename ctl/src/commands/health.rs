@@ -74,7 +74,7 @@ impl Newest {
         let serving = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         match (&*self.0.lock().await, name) {
             (status, "") => serving(status.as_ref().is_some_and(healthy)),
-            // Tasks continue without a leader, so the service may still work.
+            // Tasks keep running when there is no leader, so the service may still work.
             (None, _) => ServingStatus::Unknown,
             (Some(status), name) => {
                 let service = status.services.iter().find(|service| service.name == name);

@@ -101,8 +101,8 @@ impl Packer {
         Packer::start(tar, None)
     }
 
-    /// `docker cp` can read the volumes of a container that never ran. So this function creates a container that has an empty image and
-    /// mounts the volume, and does not start the container.
+    /// `docker cp` can read the volumes of a container that has never run. So this function creates a container from an empty image, with
+    /// the volume mounted, but does not start it.
     fn of_docker(volume: &str) -> Result<Packer, String> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;
@@ -120,8 +120,8 @@ impl Packer {
         Ok(Packer { program, _docker: docker })
     }
 
-    /// Sends the archive. Tells the node that the archive is complete only if the program has succeeded: otherwise the node would keep
-    /// incomplete data.
+    /// Sends the archive. Only if the packing program succeeds does this function tell the node that the archive is complete. This prevents
+    /// the node from keeping incomplete data.
     fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), String> {
         let mut output = self.program.stdout.take().ok_or("it has no output")?;
         loop {
@@ -152,7 +152,7 @@ impl Drop for Packer {
     }
 }
 
-/// The image and the container that Docker has made for one import. Dropping this removes them.
+/// The image and the container that Docker has made for one import. Dropping this value removes both.
 struct DockerObjects {
     image: String,
     container: Option<String>,

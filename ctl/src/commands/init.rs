@@ -107,7 +107,7 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
 /// Writes the files of a new project folder.
 ///
 /// # Errors
-/// One of the files exists already. Then the folder stays as it is.
+/// One of the files already exists. In that case, the folder stays unchanged.
 pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
     let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     if let Some(folder) = &global.dir {

@@ -44,8 +44,8 @@ async fn list(global: &Global, out: Out, spawner: &Spawner, stale: bool) -> Resu
     Ok(Exit::Done)
 }
 
-/// The instances as the provider reports them. The provider knows neither their desired state nor their nodes. Only the folder that created
-/// the cluster or took it over can ask the provider. In any other folder, this function returns `failure`.
+/// The instances as the provider reports them. The provider knows neither the desired state of an instance nor its node. Only the folder
+/// that created the cluster or took it over can ask the provider. In any other folder, this function returns `failure`.
 fn from_provider(context: &Context, out: Out, failure: Failure) -> Result<Vec<v1::Instance>, Failure> {
     let cluster = context.own_cluster()?;
     let Some(cluster) = cluster else { return Err(failure) };

@@ -59,7 +59,7 @@ async fn set(mut session: ClusterSession, key: String, value: Option<String>) ->
 }
 
 /// Reads a value from standard input, up to one byte more than the size limit. With this extra byte, an oversized value is not silently
-/// truncated: the cluster refuses the value and names the limit.
+/// truncated: the cluster refuses the value with an error that states the limit.
 fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let most = limits::VALUE_BYTES_MAX as u64 + 1;
@@ -116,7 +116,8 @@ fn shown(value: &[u8]) -> String {
     }
 }
 
-/// Prints the value now and after each change, on a line of its own. If the key does not exist, a message on stderr says so.
+/// Prints the current value, and then the new value after each change, each on a line of its own. If the key does not exist, a message on
+/// stderr says so.
 async fn watch(mut session: ClusterSession, key: String) -> Result<Exit, Failure> {
     let what = format!("cannot watch key `{key}`");
     let mut watcher = Watcher::new(false, query(&session.project()?, Query::KvGet(v1::KvGet { key: key.clone() })));

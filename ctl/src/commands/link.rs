@@ -1,4 +1,4 @@
-//! `disco link ls | add | rm | why`: the links between services, and why one of them does not work.
+//! `disco link ls | add | rm | why`: shows and changes the links between services, and explains why a link does not work.
 
 use super::session::ClusterSession;
 use crate::args::table::LinkCommand;

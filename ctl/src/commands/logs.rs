@@ -1,7 +1,7 @@
-//! `disco logs SERVICE`: prints what the service's tasks write on all nodes, in chronological order. With `--requests`, it prints the
+//! `disco logs SERVICE`: prints the output of the service's tasks from all nodes, in chronological order. With `--requests`, it prints the
 //! requests that visitors send to the service.
 //!
-//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running if any node fails. It then
+//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running even if a node fails. It then
 //! requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each line
 //! with its position in the task's log.
 
@@ -24,7 +24,7 @@ const CANNOT: &str = "cannot show the logs";
 /// because a slower node may not have sent all its lines from that period yet.
 const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long to wait before the next try if a node's log could not be read.
+/// How long to wait before retrying if a node's log could not be read.
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
 
 fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsRequest {
@@ -140,7 +140,7 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
 
 struct Printer {
     nodes: Vec<v1::Node>,
-    /// Begin each line with its time.
+    /// Whether to begin each line with its time.
     times: bool,
     seen: Seen,
     /// Nodes whose log cannot be read, and for which a warning was already printed.
@@ -150,7 +150,7 @@ struct Printer {
 }
 
 impl Printer {
-    /// Prints a warning that a node's log cannot be read, but only once.
+    /// Warns that a node's log cannot be read, unless this warning was already printed for that node.
     fn warn_missing(&mut self, session: &ClusterSession, line: &v1::LogLine) {
         if self.missing.insert(line.node.clone()) {
             let text = String::from_utf8_lossy(&line.text);
@@ -198,7 +198,7 @@ fn painted(paint: Paint, line: &v1::LogLine, text: &str) -> String {
     paint.one_of(number.unwrap_or(0), text)
 }
 
-/// Replaces control characters except tabs with `?`, because a log must not control the terminal.
+/// Replaces control characters except tabs with `?`, so that a log cannot control the terminal.
 fn for_terminal(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
     text.trim_end_matches('\r').chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect::<String>().into_bytes()
@@ -253,14 +253,14 @@ mod tests {
     fn lines_that_are_sent_again_after_a_lost_connection_are_skipped() {
         let mut seen = Seen::default();
         let request = logs_request(&Project::FIRST, &Logs { follow: true, tail: Some(10), ..wanted(None) }, 0);
-        assert_eq!(seen.prepare_repeated_request(&request), request, "nothing was printed yet");
+        assert_eq!(seen.prepare_repeated_request(&request), request, "the request must stay the same while nothing has been printed");
         assert!([("web.1", 6), ("web.2", 6), ("web.1", 12)].iter().all(|(task, end)| seen.is_new(&line(task, *end))));
         let again = seen.prepare_repeated_request(&request);
         assert_eq!((again.since_ms, again.tail, again.follow), (20_012, 0, true));
         let came = [("web.1", 6), ("web.2", 6), ("web.3", 6), ("web.1", 12), ("web.1", 18), ("web.2", 12)];
         let new: Vec<_> = came.into_iter().filter(|(task, end)| seen.is_new(&line(task, *end))).collect();
         assert_eq!(new, [("web.3", 6), ("web.1", 18), ("web.2", 12)]);
-        assert!(seen.is_new(&line("web.1", 6)), "a log that was emptied begins anew");
+        assert!(seen.is_new(&line("web.1", 6)), "after a log was emptied, its lines must count as new");
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! `disco metrics`: prints the cluster's metrics for Prometheus once, or serves them at an address.
+//! `disco metrics`: prints the cluster's metrics once in the Prometheus format, or serves them at an address.
 
 use super::session::ClusterSession;
 use crate::render::metrics;

@@ -85,7 +85,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
         let hint = format!("`disco volume restore {0}` does this, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));
     }
-    // Refuse the removal if this node holds the newest copy of a volume that was on a lost node. The cluster makes the same check, but too
+    // Refuse the removal if this node holds the newest copy of a volume whose own node is lost. The cluster makes the same check, but too
     // late: by then, the code below would have deleted this node's volumes.
     let is_lost =
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));

@@ -20,7 +20,7 @@ use proto::v1;
 /// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";
 
-/// Shows what `disco apply` would change or, before there is a cluster, what `disco bootstrap` would create.
+/// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap` would create.
 pub async fn before_or_after(global: &Global, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if context.socket.is_none() && context.cluster()?.is_none() && Script::is_there(&context) {

@@ -4,8 +4,8 @@
 //! survivor) continues alone.
 //!
 //! Managers that do not answer may still be running. If they formed a majority again later, there would be two clusters. So the provider
-//! must confirm two things: their instances are terminated, and the survivor's instance is running. If it cannot confirm both, the user
-//! must type the cluster's name to confirm that those managers are gone.
+//! must confirm two things: that their instances are terminated, and that the survivor's instance is running. If the provider cannot
+//! confirm both, the user must type the cluster's name to confirm that those managers are gone.
 
 use super::session::ClusterSession;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -57,13 +57,13 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     let names: Vec<String> = lost.iter().map(|n| format!("{} ({})", n.name, n.address)).collect();
     silent.iter().for_each(|who| session.out.say(format!("no answer from {who}")));
     session.out.say(format!("{} has the newest log of those that answer: it ends at index {}", survivor.name, survivor.last_index));
-    session.out.say("newer changes that only the lost managers had are lost");
+    session.out.say("newer changes are lost if only the lost managers had them");
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
     if let Some(words) = confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await? {
         session.out.say(words);
     } else if !consented(&mut session, spawner, consent, &asked[place]).await? {
         return Err(
-            Failure::negative("nothing was changed").hint("give the cluster's name with --consent if the lost managers never come back")
+            Failure::negative("nothing was changed").hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME")
         );
     }
     let mut note = Note::begin(&session, &survivor.name, &names)?;
@@ -136,8 +136,8 @@ async fn confirmed_by_provider(
     let Some((cluster, id)) = session.context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else { return Ok(None) };
     let provider = machines_of(&session.context, id, &cluster)?;
     let seen = provider.describe().map_err(|e| Failure::error(WHAT).caused_by(&e))?;
-    // The provider must show the survivor's own instance, too: with another account's credentials, it shows no instances, even if they are
-    // all running.
+    // The provider must show the survivor's own instance, too: with another account's credentials, it would show no instances, even if they
+    // were all running.
     let status = client.status(true).await.ok();
     let own_instance = status.and_then(|status| status.nodes.into_iter().find(|node| node.id == survivor)?.instance);
     let gone = own_instance.is_some_and(|own_instance| are_gone(&seen, &own_instance, lost));

@@ -1,6 +1,6 @@
-//! `disco restore FILE`: creates a new cluster like `disco bootstrap`, and fills it from a backup and the newest copies of the volumes.
+//! `disco restore FILE`: creates a new cluster, as `disco bootstrap` does, and fills it from a backup and the newest copies of the volumes.
 //!
-//! Each step can be repeated, so the same command continues after an interruption.
+//! Each step can be repeated, so running the same command again continues an interrupted restore.
 
 use super::{backup_file, bootstrap};
 use crate::args::Global;
@@ -69,7 +69,7 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     if backup.state.sets_dns() {
         project.out.say("warning: the new cluster at once points the DNS records of all public names to itself");
     }
-    let question = "If that cluster still runs, its services will run twice. Restore it on the machines of client.js?";
+    let question = "If the old cluster still runs, its services will run twice. Restore it on the machines that client.js describes?";
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }
 
@@ -83,7 +83,7 @@ async fn send_images(project: &mut Project) -> Result<(), Failure> {
     load::send_local(project, &own, &mut modules).await
 }
 
-/// The volumes that are still on a node of the old cluster.
+/// The volumes that are still assigned to a node of the old cluster.
 fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
 }
@@ -119,9 +119,9 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
     }
 }
 
-/// Chooses a node for each volume that has none yet. The volumes of one old node stay together, because a service needs all its volumes on
-/// one node. The choice prefers nodes with the old node's labels, then the node with the old node's name, then the node with the fewest
-/// volumes.
+/// Chooses a node for each volume that has none yet. Volumes that shared a node in the old cluster stay together, because a service needs
+/// all its volumes on one node. The choice prefers nodes with the old node's labels, then the node with the old node's name, then the node
+/// with the fewest volumes.
 fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v1::Node)> {
     let old_node = |volume: &v1::Volume| Some(old.volume(&volume.name)?.node);
     let placed = status.volumes.iter().chain(arriving(status));

@@ -1,7 +1,8 @@
 //! `disco run SERVICE [COMMAND…]`: runs a program in a new task of a service, and removes the task afterwards.
 //!
-//! The cluster places the task like any other one. The program itself runs in the environment of this task, as with `disco exec`. The task
-//! ends when the program has ended, when the connection from `disco` closes, or if no program is started within a minute.
+//! The cluster chooses a node for the task, as it does for any other task. The program itself runs in the environment of this task, as with
+//! `disco exec`. The task ends when the program has ended, when the connection from `disco` closes, or if no program is started within a
+//! minute.
 
 use super::{exec, service::find, session::ClusterSession};
 use crate::cluster::status_watch::StatusWatch;

@@ -37,7 +37,7 @@ async fn ask(mut session: ClusterSession, nodes: u32) -> Result<Exit, Failure> {
     at(session.out, &reply).map(|()| Exit::Done)
 }
 
-/// Returns a note if the cluster has more nodes than wanted because some nodes were started by hand. The cluster never removes such nodes.
+/// Returns a note if nodes that were started by hand make the cluster larger than requested. The cluster never removes such nodes.
 fn more_than_wanted(status: &v1::Status) -> Option<String> {
     let has_machine = |node: &v1::Node| status.instances.iter().any(|i| i.node == node.id);
     let by_hand: Vec<&str> = status.nodes.iter().filter(|node| !has_machine(node)).map(|node| node.name.as_str()).collect();

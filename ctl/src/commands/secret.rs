@@ -24,7 +24,8 @@ pub async fn run(session: ClusterSession, command: SecretCommand) -> Result<Exit
 }
 
 async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure> {
-    // Disable core dumps, because they would contain the value. A process may always lower its own limit.
+    // Disable core dumps, because they would contain the value. The result can be ignored: a process is always allowed to lower its own
+    // limit.
     let _ = set_soft_limit(Resource::Core, Some(0));
     let value = if stdin().is_terminal() {
         let what = name.strip_prefix(REGISTRY).map(|host| format!("USER:PASSWORD for {host}"));
@@ -39,13 +40,13 @@ async fn set(mut session: ClusterSession, name: String) -> Result<Exit, Failure>
 }
 
 /// Reads a value from standard input, up to two bytes more than the size limit. One extra byte leaves room for a final newline, which is
-/// removed. The second extra byte prevents silent truncation: an oversized value stays too long, so the cluster refuses it and names the
-/// limit.
+/// removed. The second extra byte prevents silent truncation: an oversized value stays too long, so the cluster refuses it with an error
+/// that states the limit.
 pub(super) fn from_stdin() -> Result<Vec<u8>, Failure> {
     let mut value = Vec::new();
     let read = stdin().lock().take(SECRET_BYTES_MAX as u64 + 2).read_to_end(&mut value);
     read.map_err(|e| Failure::error("cannot read the value from standard input").caused_by(&e))?;
-    // `echo` and most editors add a line end, which does not belong to a password.
+    // `echo` and most editors add a final newline, which is not part of the password.
     if value.last() == Some(&b'\n') {
         value.pop();
     }

@@ -107,8 +107,8 @@ async fn change(
     let progress = Progress::new(session.out);
     let reply = match session.client.write(op).await {
         Ok(reply) => reply,
-        // There is no such service: read the status to suggest the nearest name. Only this error needs the status, so the status is not
-        // read before the write.
+        // There is no such service: read the status to suggest the most similar name. Only this error needs the status, so the status is
+        // not read before the write.
         Err(error) if error.is_not_found() => {
             known(&mut session, &name, cannot).await?;
             return Err(error.failure(cannot));
@@ -148,7 +148,7 @@ async fn known(session: &mut ClusterSession, name: &str, cannot: &str) -> Result
 }
 
 /// # Errors
-/// There is no service with this name. The error suggests the nearest one.
+/// There is no service with this name. The error suggests the most similar name.
 pub fn find<'a>(services: &'a [v1::Service], name: &str) -> Result<&'a v1::Service, Failure> {
     services.iter().find(|s| s.name == name).ok_or_else(|| {
         let failure = Failure::negative(format!("there is no service `{}`", crate::terminal::text::plain(name)));

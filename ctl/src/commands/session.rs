@@ -1,4 +1,4 @@
-//! A command's connection to the cluster, and the handling of answers that all commands share.
+//! A command's connection to the cluster, and the reply handling that all commands share.
 
 use crate::args::Global;
 use crate::cluster::client::{CallError, Client, Roster};
@@ -48,8 +48,8 @@ impl ClusterSession {
     }
 
     /// Saves the parts of this status that later commands need, and renews this folder's certificate if that is due. Commands must call
-    /// this function, or the folder loses its access when the certificate expires. An error here is only a warning, because the command's
-    /// own request has already succeeded.
+    /// this function; otherwise the folder loses its access when the certificate expires. An error here is only a warning, because the
+    /// command's own request has already succeeded.
     pub async fn remember(&mut self, status: &v1::Status) {
         if self.context.socket.is_some() {
             return;
@@ -76,7 +76,7 @@ impl ClusterSession {
         }
     }
 
-    /// Prints the result of a change: `words`, or its log index with `--json`.
+    /// Prints the result of a change: normally `words`, but with `--json` the change's log index.
     ///
     /// # Errors
     /// Standard output cannot be written.

@@ -76,7 +76,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
     let mut watcher = Watcher::new(stale, read_request::Query::Status(v1::StatusQuery {}));
     let terminal = std::io::stdout().is_terminal() && !session.out.json;
     let visitors = Visitors::default();
-    // The session's client waits for changes, so measuring needs a second client.
+    // The session's client is busy waiting for changes, so the measurements need a second client.
     let client = Client::open(&session.context, spawner)?;
     let measuring = async {
         if terminal {
@@ -107,7 +107,7 @@ async fn follow(mut session: ClusterSession, spawner: &Spawner, stale: bool) -> 
 /// How many requests the public services received in the last few seconds.
 #[derive(Default)]
 struct Visitors {
-    /// There are public services.
+    /// Whether there are public services.
     are_expected: AtomicBool,
     traffic: Mutex<Option<BTreeMap<String, Traffic>>>,
 }
@@ -146,7 +146,7 @@ struct Shown<'a> {
 
 impl Shown<'_> {
     /// Waits for `news`, and redraws the terminal meanwhile. The request in `news` keeps running across redraws. If each redraw restarted
-    /// the request, an attempt at a silent address would never time out, and the client would never try the next address.
+    /// the request, an attempt to reach an unresponsive address would never time out, and the client would never try the next address.
     async fn until<T>(&self, news: impl Future<Output = T>) -> Result<T, Failure> {
         let mut news = std::pin::pin!(news);
         loop {

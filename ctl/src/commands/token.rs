@@ -21,7 +21,7 @@ pub async fn run(session: ClusterSession, command: TokenCommand) -> Result<Exit,
     }
 }
 
-/// Prints only the token on stdout, so that it can be piped. A description of the token's rights goes to stderr.
+/// Prints nothing but the token on stdout, so that it can be piped. A description of the token's rights goes to stderr.
 async fn create(mut session: ClusterSession, role: Role, ttl_ms: u64, uses: u32, labels: Vec<String>) -> Result<Exit, Failure> {
     let what = "cannot create a token";
     let op = write_request::Op::TokenCreate(v1::TokenCreate { role: role.as_str().into(), ttl_ms, uses, labels, any_labels: false });

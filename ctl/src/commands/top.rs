@@ -32,7 +32,8 @@ impl Times {
         Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
     }
 
-    /// How much of one processor the node or task has used since `before`, in percent. `None`: `before` does not contain it.
+    /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
+    /// or task.
     pub(super) fn percent(&self, before: &Times, name: &str) -> Option<u64> {
         let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
         let passed = self.at.duration_since(before.at).as_micros().max(1);

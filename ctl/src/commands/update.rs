@@ -22,7 +22,7 @@ pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool)
         }
         let op = Op::ServiceImage(v1::ServiceImage { service: name.clone(), name: newest.name.clone(), digest: newest.digest });
         session.client.write(op).await.map_err(|e| e.failure(cannot))?;
-        session.out.say(format!("{name}: a newer {}", plain(&newest.name)));
+        session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
         updated.push(name);
     }
     if wait && !updated.is_empty() {

@@ -1,5 +1,5 @@
-//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it while
-//! its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
+//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it from
+//! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
 use super::backup::{self, Target};
 use super::import;
@@ -145,8 +145,8 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     };
     // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
-    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, it names a node of the old cluster, which the
-    // status does not list.
+    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the volume refers to a node of the old
+    // cluster, and the status does not list that node.
     let has_data = status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
         (true, _) => "The folder stays",
@@ -162,7 +162,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 
-/// Deletes the data of a volume that was given up before.
+/// Deletes the data of a volume that has already been given up.
 async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, yes: bool) -> Result<Exit, Failure> {
     let name = screen::numbered(volume);
     let question = format!("Delete the data of {name} on {} now? Nothing brings it back.", screen::node_of(volume, status));
@@ -174,7 +174,7 @@ async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::S
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
-/// Brings back a volume that was given up, or else makes a volume from a copy.
+/// Brings back a volume that was given up, or else restores a volume from a copy.
 async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -188,7 +188,7 @@ async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) ->
     let yes = target.yes;
     let present = status.volumes.iter().find(|present| present.name == volume.name);
     if let Some(present) = present {
-        let question = format!("There is another {}. Give it up for this one?", screen::sentence(present, &status));
+        let question = format!("There is another {}. Give it up and restore the old one?", screen::sentence(present, &status));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -261,13 +261,13 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
 }
 
 /// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
-/// volume, because the command would then delete the wrong data. For a bind-mounted folder, the name is its absolute path.
+/// volume, because otherwise a command could delete the wrong data. For a bind-mounted folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
     volumes.iter().find(|volume| volume.name == full)
 }
 
-/// Finds a given-up volume by `NAME.NUMBER`, or the newest one of this name.
+/// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up volume of that name.
 fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let (name, number) = match name.rsplit_once('.') {
         Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),

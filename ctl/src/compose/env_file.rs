@@ -13,7 +13,7 @@ pub struct Line {
 }
 
 /// # Errors
-/// A line is neither a variable nor a comment, or its value is wrong. The error message begins with the number of the line.
+/// A line is neither a variable nor a comment, or its value is invalid. The error message begins with the number of the line.
 pub fn parse(text: &str, known: &dyn Fn(&str) -> Option<String>) -> Result<Vec<Line>, String> {
     let mut lines: Vec<Line> = Vec::new();
     let mut rest = text.trim_start_matches('\u{feff}');

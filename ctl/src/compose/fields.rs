@@ -1,4 +1,4 @@
-//! Reads single values of a Compose file. Each error names the file and line, and says what is allowed there.
+//! Reads individual values in a Compose file. Each error names the file and line, and says what is allowed there.
 
 use super::yaml::{Node, Place, Text, Value};
 
@@ -113,7 +113,7 @@ impl Node {
         size(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
-    /// A command line: a list of words, or a text that is split as a shell does it.
+    /// A command line: a list of words, or a string that is split into words the way a shell would.
     pub fn words(&self) -> Result<Vec<Text>, String> {
         let Value::Text(line) = &self.value else {
             return Ok(self.texts()?.into_iter().map(|(_, text)| text.clone()).collect());
@@ -142,7 +142,7 @@ fn duration_ms(text: &str) -> Option<u64> {
     Some(ms.round() as u64)
 }
 
-/// Docker's units are powers of 1024, with one to three letters: `64m`, `64MB`, `64MiB`.
+/// Docker's units are powers of 1024, and are written with one to three letters: `64m`, `64MB`, `64MiB`.
 fn size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -158,7 +158,8 @@ fn size(text: &str) -> Option<u64> {
     Some((number * 1024_f64.powi(power)).round() as u64)
 }
 
-/// Splits a command line into words. As in Compose, only quotes and backslashes work as in a shell. `None`: a quote is not closed.
+/// Splits a command line into words. Like Compose, this supports quotes and backslashes, but no other shell syntax. `None`: a quote is not
+/// closed.
 fn shell_words(line: &Text) -> Option<Vec<Text>> {
     let (mut words, mut word) = (Vec::new(), None::<Text>);
     let mut quote = None;

@@ -7,10 +7,11 @@ use std::collections::BTreeMap;
 /// The host names that one service can use. Maps each name to the service that it refers to.
 pub type Links = BTreeMap<String, String>;
 
-/// The networks that other stacks can join. Maps network name to service name to the service's host names in that network.
+/// The networks that other stacks can join. The outer key is the network's name and the inner key is a service's name. The value lists that
+/// service's host names in the network.
 pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
-/// The links of each service. `members`: the services' names inside the stack, and their networks.
+/// Returns the links of each service. `members`: each service's name inside the stack, with the service's networks.
 pub fn between(members: &[(&str, &Member)], full_name: &dyn Fn(&str) -> String) -> Vec<Links> {
     let links_of = |(name, member): &(&str, &Member)| {
         let mut links = Links::new();

@@ -51,7 +51,7 @@ impl Loader<'_> {
     /// that it extends. `path` must be absolute.
     ///
     /// # Errors
-    /// A file is missing or wrong. The message names file and line.
+    /// A file is missing or invalid. The message names the file and line.
     pub fn stack(&self, path: &Path, variables: &Variables) -> Result<Map, String> {
         let folder = path.parent().unwrap_or(Path::new("/"));
         let mut top = self.file(path, folder, variables)?;
@@ -69,7 +69,7 @@ impl Loader<'_> {
     /// Returns `variables` plus the variables of the file at `path`, such as `.env`. A variable that is known already keeps its value.
     ///
     /// # Errors
-    /// The file exists and cannot be read, or one of its lines is wrong.
+    /// The file exists and cannot be read, or one of its lines is invalid.
     pub fn with_env(&self, variables: &Variables, path: &Path) -> Result<Variables, String> {
         let text = match (self.read)(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(variables.clone()),
@@ -151,7 +151,7 @@ impl Loader<'_> {
         self.complete(top, &known, depth + 1)
     }
 
-    /// Adds a section of an included file. As in Compose, two services with the same name are an error.
+    /// Adds a section of an included file. As in Compose, it is an error if two services have the same name.
     fn add_section(&self, top: &mut Map, section: Entry) -> Result<(), String> {
         let Some(own) = top.0.iter_mut().find(|entry| entry.name == section.name) else {
             top.0.push(section);

@@ -1,9 +1,9 @@
-//! Merges one part of a Compose file into another: an override file into the main file, and a service into the base service that it
+//! Merges one part of a Compose file into another: an override file into the main file, or a service into the base service that it
 //! `extends`.
 //!
 //! Maps are merged by key, and lists are concatenated. One part may have the short form of a field and the other the long form, so the
-//! short form is converted first. If two list entries mount something at the same path in the container, the later entry replaces the
-//! earlier one.
+//! short form is first converted to the long form. If two list entries mount something at the same path in the container, the later entry
+//! replaces the earlier one.
 
 use super::yaml::{Entry, Map, Node, Place, Tag, Value};
 
@@ -87,7 +87,7 @@ fn target_of(name: &str, node: &Node) -> Option<String> {
     }
 }
 
-/// Converts a field that has both a short and a long form to the long form.
+/// Converts a field to its long form, if Compose defines both a short and a long form for it.
 fn long_form(name: &str, node: Node) -> Node {
     let Node { place, value, tag } = node;
     let entry = |name: &str, value: Value, place: Place| Entry {

@@ -63,7 +63,7 @@ pub fn is_compose(name: &str) -> bool {
 /// environment variables of the `disco` process. `read` reads a text file.
 ///
 /// # Errors
-/// The file is wrong, or needs something that Disco does not have. The message names file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, read: ReadText) -> Result<Stack, String> {
     let notes = Notes::default();
     let loader = Loader { project, read, notes: &notes };

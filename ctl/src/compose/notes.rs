@@ -8,7 +8,7 @@ pub struct Notes(RefCell<Vec<Note>>);
 
 #[derive(Debug)]
 struct Note {
-    /// Warnings with the same subject are printed once.
+    /// Of several warnings with the same subject, only the first is printed.
     subject: Option<String>,
     text: String,
 }
@@ -18,7 +18,7 @@ impl Notes {
         self.0.borrow_mut().push(Note { subject: None, text: place.error(why.into()) });
     }
 
-    /// Adds a warning, unless there is one about this subject.
+    /// Adds a warning, unless there is already one about this subject.
     pub fn warn_once(&self, subject: &str, place: &Place, why: impl Into<String>) {
         let mut notes = self.0.borrow_mut();
         if !notes.iter().any(|note| note.subject.as_deref() == Some(subject)) {

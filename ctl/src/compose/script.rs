@@ -7,7 +7,7 @@ use std::fmt::Write as _;
 
 const WIDTH: usize = 120;
 
-/// The options of a service in the order that is easiest to read. Options that are not listed here come last.
+/// The order in which the options of a service are printed, chosen for readability. Options that are not listed here come last.
 const ORDER: [&str; 12] =
     ["image", "build", "entrypoint", "command", "env", "files", "volumes", "ports", "links", "after", "health", "replicas"];
 

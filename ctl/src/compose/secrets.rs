@@ -26,8 +26,8 @@ impl Secrets {
         self.values.into_inner()
     }
 
-    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner` is the service, and `name` is the
-    /// variable or file that needs the text.
+    /// Converts the text to a value for the declaration. A private text becomes a secret. `owner` is the service that uses the text, and
+    /// `name` is the variable or file that receives it.
     pub fn value(&self, text: &Text, owner: &str, name: &str) -> Value {
         match text.variable() {
             _ if !text.is_private() => json!(text.text),

@@ -11,7 +11,7 @@ use std::rc::Rc;
 /// The maximum nesting depth of defaults.
 const DEPTH_MAX: usize = 32;
 
-/// Values of variables. An earlier set takes precedence over a later one.
+/// Several sets of variables with their values. An earlier set takes precedence over a later one.
 #[derive(Clone, Debug, Default)]
 pub struct Variables(Vec<Rc<BTreeMap<String, String>>>);
 
@@ -28,7 +28,7 @@ impl Variables {
     /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as in Compose.
     ///
     /// # Errors
-    /// A variable is malformed, or it is required and has no value. The message begins with file and line.
+    /// A variable is malformed, or it is required and has no value. The message begins with the file and line.
     pub fn fill(&self, node: &mut Node, notes: &Notes) -> Result<(), String> {
         let Node { place, value, .. } = node;
         match value {

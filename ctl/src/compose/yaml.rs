@@ -60,12 +60,12 @@ pub enum Value {
     Map(Map),
 }
 
-/// A text, number or boolean, as it is written. Its variables are replaced by their values.
+/// A string, number or boolean as it is written in the file, except that variables are replaced by their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text {
     pub text: String,
-    /// The parts that are values of variables. These parts are treated as private (secret), because the Compose file itself does not
-    /// contain them.
+    /// The parts of the text that came from variables. These parts are treated as private (secret), because the Compose file itself does
+    /// not contain them.
     pub private: Vec<Part>,
 }
 
@@ -81,7 +81,7 @@ impl Text {
         Text { text: text.into(), private: Vec::new() }
     }
 
-    /// Whether a part of the text is the value of a variable.
+    /// Whether any part of the text came from a variable.
     pub fn is_private(&self) -> bool {
         !self.private.is_empty()
     }
@@ -118,7 +118,7 @@ impl Text {
     }
 }
 
-/// A YAML tag that controls how a value is merged into the same value of an earlier file.
+/// A YAML tag that controls how a value is merged with the corresponding value in an earlier file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tag {
     /// `!reset`: removes the value.
@@ -174,7 +174,7 @@ impl Node {
 /// Reads the documents of a file.
 ///
 /// # Errors
-/// The text is not valid YAML, or larger than the limits above. The message begins with file and line.
+/// The text is not valid YAML, or exceeds the limits above. The message begins with the file and line.
 pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
     let mut reader = Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), nodes: 0 };
     let mut documents = Vec::new();

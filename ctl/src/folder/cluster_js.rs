@@ -5,7 +5,7 @@
 pub fn with_lines(text: &str, import: &str, statement: &dyn Fn(&str) -> String) -> Option<String> {
     let lines: Vec<&str> = text.lines().collect();
     let (start, parameter) = lines.iter().enumerate().find_map(|(at, line)| Some((at, parameter_of_configure(line)?)))?;
-    // The function ends with the first line that has only a closing brace.
+    // Assume that `configure` ends at the first line that has only a closing brace.
     let end = start + lines[start..].iter().position(|line| *line == "}")?;
     let last_import = lines[..start].iter().rposition(|line| line.starts_with("import ") && line.contains(" from "));
     // The new import goes after the last existing import. If there is none, it goes after the comment at the top.

@@ -6,7 +6,7 @@
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
 //! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
-//! - `pushed`: the digest of the modules that this folder sent to the cluster last
+//! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
 //! - `instances/` for the provider `local`; for other providers, a file named after the provider: `hosts.json`, `aws.json`
 //!
@@ -27,8 +27,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// The name of the journal file, which records the steps that made the cluster. Only a folder that has made the cluster's machines, or
-/// taken them over, has this file.
+/// The name of the journal file, which records the steps that created the cluster. A folder has this file only if it created the cluster's
+/// machines or took them over.
 pub const JOURNAL: &str = "journal.jsonl";
 /// Size limit for the files of `.disco/`, except for the journal.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -238,8 +238,8 @@ impl Context {
         self.write(MANAGERS, text.as_bytes(), 0o644)
     }
 
-    /// Writes the key first. After an interruption there may be a key without a certificate: then `disco` asks for a
-    /// certificate for this key. A renewal does not change the key, so the old and the new certificate both match it.
+    /// Writes the key first. So an interruption may leave a key without a certificate, in which case `disco` requests a certificate for
+    /// that key. A renewal does not change the key, so the old and the new certificate both match it.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         self.write("admin.key", identity.key_pem.as_bytes(), 0o600)?;
         self.write("ca.crt", identity.ca_pem.as_bytes(), 0o644)?;
@@ -345,8 +345,8 @@ impl Context {
         self.write(name, &pretty(value), 0o600)
     }
 
-    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request then uses the same key, and
-    /// the cluster does not list another administrator.
+    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request then uses the same key, so the cluster
+    /// does not register a second administrator.
     pub fn write_key(&self, key_pem: &str) -> Result<(), Failure> {
         self.write("admin.key", key_pem.as_bytes(), 0o600)
     }

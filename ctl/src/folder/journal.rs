@@ -1,11 +1,11 @@
-//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step is on the
-//! disk before the step starts.
+//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step reaches the disk before
+//! the step starts.
 //!
 //! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` records these
 //! steps in the journal first, and the next `disco` reads the journal and continues.
 //!
 //! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
-//! Any other damage is an error, because a wrong guess could make a second cluster.
+//! Any other damage is an error, because a wrong guess could lead `disco` to create a second cluster.
 
 use agent::drivers::process::sync_folder_of;
 use agent::model::ids::ClusterId;
@@ -25,7 +25,7 @@ pub enum JournalError {
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write the journal {}", path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("{}: line {line} is not a record of this program: {why}", path.display())]
+    #[error("{}: line {line} is not a valid record: {why}", path.display())]
     Damaged { path: PathBuf, line: usize, why: String },
     #[error("{} has more than {BYTES_MAX} bytes", path.display())]
     TooBig { path: PathBuf },
@@ -106,7 +106,7 @@ impl Journal {
     /// Replaces the journal by one that has only these records.
     ///
     /// # Errors
-    /// The file cannot be written. Then the old journal is still there.
+    /// The file cannot be written. In that case, the old journal is still there.
     pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<What>) -> Result<Journal, JournalError> {
         let records: Vec<Record> = whats.into_iter().map(|what| Record { at_ms, what }).collect();
         let write = |source| JournalError::Write { path: path.to_owned(), source };
@@ -118,7 +118,7 @@ impl Journal {
         self.warning.as_deref()
     }
 
-    /// The cluster that this folder is for: its id, name and provider. `None`: this was not decided yet.
+    /// The id, name and provider of this folder's cluster. `None`: they have not been chosen yet.
     pub fn cluster(&self) -> Option<(ClusterId, &str, &str)> {
         self.records.iter().find_map(|r| match &r.what {
             What::Cluster { id, name, provider } => Some((id.parse().ok()?, name.as_str(), provider.as_str())),
@@ -126,7 +126,7 @@ impl Journal {
         })
     }
 
-    /// The steps that started but never succeeded or failed, because `disco` was interrupted.
+    /// The steps that started but neither succeeded nor failed, because `disco` was interrupted.
     pub fn interrupted(&self) -> Vec<&str> {
         let mut open: Vec<&str> = Vec::new();
         for record in &self.records {
@@ -294,7 +294,7 @@ mod tests {
         let path = dir.path().join("journal.jsonl");
         fs::write(&path, "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"x\"}\nnonsense\n{}\n").unwrap();
         let error = Journal::open(&path).err().expect("line 2 is not a valid record").to_string();
-        assert!(error.contains("line 2 is not a record"), "{error}");
+        assert!(error.contains("line 2 is not a valid record"), "{error}");
     }
 
     #[test]

@@ -1,8 +1,8 @@
 //! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
 //! (`volumes: ["./site:/site:ro"]`).
 //!
-//! The result is a container image with one layer, because nodes can already distribute images. The image depends only on the files' names,
-//! contents, modes and link targets. So the same files have the same digest on every machine.
+//! The result is a container image with one layer, because nodes already know how to distribute images. The image depends only on the
+//! files' names, contents, modes and link targets. So the same files have the same digest on every machine.
 
 use crate::folder::tar::{END, Header, Kind, padding};
 use crate::terminal::message::Failure;
@@ -17,7 +17,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// The folder with the keys to the cluster.
+/// The folder that holds the cluster's credentials.
 const OWN: &str = ".disco";
 const PIECE: usize = 64 * 1024;
 
@@ -26,7 +26,7 @@ const PIECE: usize = 64 * 1024;
 pub struct PackedFiles {
     pub digests: Packed,
     pub is_folder: bool,
-    /// The folder contains nothing that can be sent. Not used for a file.
+    /// Whether the folder contains nothing that can be sent. Not used for a file.
     pub is_empty: bool,
     /// Entries that cannot be sent, such as sockets.
     pub left_out: Vec<PathBuf>,
@@ -68,14 +68,14 @@ pub fn place(folder: &Path, path: &str) -> Result<PathBuf, Failure> {
 }
 
 impl PackedFiles {
-    /// `path`: as cluster.js names it. `None`: there is nothing at this path.
+    /// `path`: the path as cluster.js names it. Returns `None` if there is nothing at this path.
     ///
     /// # Errors
     /// A file cannot be read or must not be sent, or all files together are too large.
     pub fn of(folder: &Path, path: &str) -> Result<Option<PackedFiles>, Failure> {
         let mut found = Found::default();
         let place = place(folder, path)?;
-        // Follow a link at this path, as Docker does.
+        // If the path itself is a symbolic link, follow it, as Docker does.
         let about = match fs::metadata(&place) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             about => about.map_err(|error| unreadable(&place, &error))?,
@@ -174,8 +174,8 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
 }
 
 /// The modification time of a file in the layer. The time is derived from a hash of the content. It must change with the content, because
-/// web servers and browsers detect a changed page by its time and size. The real time cannot be used, because it differs after each
-/// checkout of the same files.
+/// web servers and browsers detect a changed page by its modification time and size. The real modification time cannot be used, because it
+/// differs after each checkout of the same files.
 fn time_of(path: &Path, bytes: u64) -> io::Result<u64> {
     let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
     io::copy(&mut File::open(path)?.take(bytes), &mut content)?;
@@ -232,7 +232,7 @@ impl Found {
     }
 }
 
-/// Computes the digest of what is written through it.
+/// A writer that computes the digest of the bytes that pass through it.
 struct Hashing<W> {
     to: W,
     hash: Hash,

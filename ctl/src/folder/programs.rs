@@ -74,7 +74,7 @@ impl Places {
             true => candidates.iter().fold(failure, |f, path| f.because(format!("no {}", path.display()))),
             false => others.into_iter().fold(failure, Failure::because),
         };
-        Err(failure.hint(format!("put one as discod-{arch} beside disco or in the project folder, or name its folder with --binaries DIR")))
+        Err(failure.hint(format!("put discod-{arch} beside disco or in the project folder, or name its folder with --binaries DIR")))
     }
 }
 
@@ -136,7 +136,7 @@ mod tests {
         let failure = places.find("riscv64").err().expect("a missing file is an error");
         assert!(failure.in_one_line().contains("bin/discod is for x86_64"), "{}", failure.in_one_line());
         let alone = Places { folder: Some(dir.path().join("empty")), ..places };
-        let failure = alone.find("x86_64").err().expect("only that folder counts");
+        let failure = alone.find("x86_64").err().expect("only the named folder must be searched");
         assert!(failure.in_one_line().contains("empty/discod-x86_64"), "{}", failure.in_one_line());
     }
 

@@ -1,6 +1,6 @@
 //! Removes `.disco/` in such an order that the removal can safely be interrupted at any point.
 //!
-//! The removal starts when the cluster does not exist any more. `disco` removes three groups of files last: first the provider's files,
+//! The removal starts only after the cluster has ceased to exist. `disco` removes three groups of files last: first the provider's files,
 //! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
 //! whether there may still be machines to look for.
 
@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
 
 impl Context {
-    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An interrupted removal leaves this state, because
-    /// it removes these three files last. The cluster is gone in that case, because a removal starts only after the cluster has ended.
+    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An interrupted removal can leave the folder in
+    /// this state, because these three files are removed last. The cluster is gone in that case, because a removal starts only after the
+    /// cluster has ended.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -27,7 +28,7 @@ impl Context {
         Ok(names.iter().all(|name| LAST.iter().any(|last| name == last)))
     }
 
-    /// Removes the files that an interrupted removal has left, except for the lock file.
+    /// Removes the files that an interrupted removal has left behind, except for the lock file.
     pub fn finish_removal(&self) -> Result<(), Failure> {
         [CLUSTER, JOURNAL].iter().map(|name| self.file(name)).try_for_each(|path| match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)),
@@ -70,7 +71,7 @@ mod tests {
             fs::write(context.file(name), "").unwrap();
         }
         for name in ["admin.crt", "aws.json"] {
-            assert!(!context.is_half_removed().unwrap(), "{name} is there");
+            assert!(!context.is_half_removed().unwrap(), "the folder must not count as half removed while {name} exists");
             fs::remove_file(context.file(name)).unwrap();
         }
         assert!(context.is_half_removed().unwrap());

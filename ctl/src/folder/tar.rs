@@ -27,7 +27,7 @@ pub enum Kind<'a> {
 }
 
 impl Header<'_> {
-    /// Writes the header. The content of a file must follow, and then its `padding`.
+    /// Writes the header. For a file, the caller must then write the content, followed by its `padding`.
     ///
     /// # Errors
     /// As write(2).

@@ -11,7 +11,7 @@ pub enum SshError {
     Silent { machine: String, seconds: u64 },
     #[error("{machine} violates the SSH protocol")]
     Protocol { machine: String, source: russh::Error },
-    #[error("{machine} has another host key than expected: it has {shown}, not {}", expected.join(" or "))]
+    #[error("{machine} has an unexpected host key: it presents {shown}, not {}", expected.join(" or "))]
     WrongKey { machine: String, shown: String, expected: Vec<String> },
     #[error("the host key of {machine} is unknown; it has {shown}")]
     UnknownKey { machine: String, shown: String },
@@ -47,7 +47,7 @@ impl SshError {
             || matches!(self, SshError::Protocol { source: russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect, .. })
     }
 
-    /// Turns the error into a failure with the first line `what`, for example "cannot install the node on 10.0.0.1".
+    /// Turns the error into a failure. `what` becomes its first line, for example "cannot install the node on 10.0.0.1".
     pub fn failure(&self, what: impl Into<String>) -> Failure {
         let failure = Failure::error(what).caused_by(self);
         match self {
@@ -57,7 +57,7 @@ impl SshError {
             SshError::WrongKey { .. } => failure
                 .hint("if the machine was installed again, set its new key as `host_key` (or correct known_hosts); if not, an attacker may have redirected the connection"),
             SshError::OnlyOtherKinds { .. } => failure.hint("set the machine's ed25519 or ecdsa key as the host's `host_key`"),
-            SshError::BadKey { .. } => failure.hint("it is a line like `ssh-ed25519 AAAA…`, or a fingerprint like `SHA256:…`"),
+            SshError::BadKey { .. } => failure.hint("a host key is a line like `ssh-ed25519 AAAA…`, or a fingerprint like `SHA256:…`"),
             SshError::Refused { unusable, .. } | SshError::NoKey { unusable, .. } if !unusable.is_empty() => {
                 failure.hint("`ssh-add FILE` adds a key to your SSH agent; through the agent, `disco` can use any kind of key")
             }

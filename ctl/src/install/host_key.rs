@@ -1,7 +1,8 @@
 //! Creates the SSH host key of a machine before the machine is launched. The machine gets the key in its cloud-init user data.
 //!
-//! In this way, `disco` knows which key to expect even on the first connection. But all processes on a machine can read its user data. So
-//! during the first connection, the machine creates a new key that never leaves the machine. It uses the new key from then on.
+//! In this way, `disco` knows which key to expect even on the first connection. But every process on a machine can read the machine's user
+//! data. So during the first connection, the machine creates a new key that never leaves the machine. The machine uses the new key from
+//! then on.
 
 use super::error::SshError;
 use super::machine::{Machine, QUICK};
@@ -18,7 +19,7 @@ pub struct HostKey {
 
 impl HostKey {
     /// # Panics
-    /// The system has no random numbers.
+    /// The system cannot supply random numbers.
     pub fn new() -> HostKey {
         let pair = KeypairData::Ed25519(Ed25519Keypair::from_seed(&random_bytes()));
         let key = PrivateKey::new(pair, "").expect("any 32 bytes are a valid ed25519 key");
@@ -40,7 +41,7 @@ impl HostKey {
 /// A shell script that creates the new key beside the current key, unless the new key exists already. The script prints the new public key.
 const MAKE: &str = "key=/etc/ssh/.disco_host_key; [ -f $key ] || ssh-keygen -q -t ed25519 -N '' -C '' -f $key; cat $key.pub";
 
-/// Replaces the current key by the new one, and makes sshd read it.
+/// A shell script that replaces the current key with the new one, and makes sshd reload its keys.
 const TAKE: &str = "key=/etc/ssh/.disco_host_key; [ ! -f $key ] || { mv -f $key.pub /etc/ssh/ssh_host_ed25519_key.pub && mv -f $key \
     /etc/ssh/ssh_host_ed25519_key; }; systemctl reload ssh.service 2>/dev/null || systemctl reload sshd.service 2>/dev/null || \
     kill -HUP \"$(cat /run/sshd.pid)\"";

@@ -12,7 +12,7 @@ const KEY: &str = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIJdD7y3aLq454yWBdwLWbieU1
 /// The time limit for a refusal. It is long enough even if load slows the test machine down by a factor of ten.
 const REFUSED_WITHIN: Duration = Duration::from_secs(50);
 
-/// Starts a server that passes its first connection to `server`. Connects to it, and returns the client's error.
+/// Listens on a port and passes the first connection to `server`. Connects a client to that port, and returns the client's error.
 fn refused_by(server: impl FnOnce(TcpStream) + Send + 'static) -> SshError {
     let listener = TcpListener::bind("127.0.0.1:0").expect("a port is free");
     let port = listener.local_addr().expect("the socket is bound").port();

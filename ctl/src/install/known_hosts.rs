@@ -13,7 +13,7 @@ pub const BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub struct Known {
     pub keys: Vec<PublicKey>,
     pub revoked: Vec<PublicKey>,
-    /// The types of listed keys that `disco` does not support or cannot read.
+    /// The key type of each listed key that `disco` does not support or cannot read.
     pub other_kinds: Vec<String>,
 }
 

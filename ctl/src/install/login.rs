@@ -1,8 +1,8 @@
-//! Logs in with the user's keys, in the same order as `ssh`. First come the SSH agent's keys that match the configured key files, then the
-//! agent's other keys, and then the key files themselves.
+//! Logs in with the user's keys, in the same order as `ssh`. It first tries the SSH agent's keys that match the configured key files, then
+//! the agent's other keys, and then the key files themselves.
 //!
 //! An agent can sign with any kind of key. With a key file, `disco` must compute the signature itself. It can do that only for ed25519 and
-//! ECDSA keys without a passphrase.
+//! ECDSA keys, and only if they have no passphrase.
 
 use super::error::SshError;
 use super::target::Target;
@@ -88,7 +88,7 @@ fn public_half(path: &Path) -> Option<PublicKey> {
     })
 }
 
-/// Returns the agent's keys, with those that match `named` first. An agent that does not answer counts as an agent without keys.
+/// Returns the agent's keys. Those that match a key in `named` come first. An agent that does not answer counts as an agent without keys.
 async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec<(PublicKey, String)> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Vec::new() };
     let keys = agent.request_identities().await.unwrap_or_default().into_iter().filter_map(|identity| match identity {
@@ -113,7 +113,7 @@ async fn with_agent(
     machine: &str,
 ) -> Result<bool, SshError> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Ok(false) };
-    // Servers refuse signatures of RSA keys with SHA-1 (RFC 8332).
+    // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
     let hash = matches!(key.algorithm(), Algorithm::Rsa { .. }).then_some(HashAlg::Sha512);
     let answer = handle.authenticate_publickey_with(&target.user, key.clone(), hash, &mut agent).await;
     if handle.is_closed() {

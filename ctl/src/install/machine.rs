@@ -1,4 +1,4 @@
-//! A machine that `disco` reaches over SSH, and the steps that make it a node. Each step first checks what was done already, so
+//! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first checks what was done already, so
 //! it can be repeated.
 
 use super::error::SshError;
@@ -12,7 +12,7 @@ use agent::drivers::provider::unit;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Limit for commands that only read something or move a file.
+/// The time limit for commands that only read something or move a file.
 pub(super) const QUICK: Duration = Duration::from_secs(20);
 /// Enough for 10 MB over a slow connection.
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
@@ -49,7 +49,7 @@ pub struct Found {
     pub configured: bool,
     /// The id of the cluster that the machine's node belongs to.
     pub cluster: Option<String>,
-    /// The name of this cluster, from the node's configuration.
+    /// The name of that cluster, from the node's configuration.
     pub cluster_name: Option<String>,
     pub node: Option<String>,
     /// The `host:port` of the machine's node, from its configuration.
@@ -60,7 +60,7 @@ pub struct Found {
 
 /// Which of the cluster's keys and certificates a node holds.
 pub struct ClusterKeys {
-    /// The certificates of the CAs that it trusts, as PEM.
+    /// The certificates of the CAs that the node trusts, as PEM.
     pub trusted: String,
     /// Whether the node has the keyring, which marks it as a manager.
     pub is_manager: bool,
@@ -96,8 +96,8 @@ identity=$(@AS_NODE@ sh -c 'cd /var/lib/disco && if [ -f identity.toml ]; then t
 echo \"$identity\" | sed -n 's/^\\(cluster\\|node\\) = \"\\([0-9a-f]*\\)\"$/\\1=\\2/p'";
 
 impl Machine {
-    /// Connects, and finds out the architecture and how to become root. If an error may mean that the machine is still booting, this
-    /// function tries again for up to `time_limit`. It returns other errors at once.
+    /// Connects, and finds out the architecture and how to become root. After an error that a machine can cause while it is still booting,
+    /// this function retries for up to `time_limit`. It returns other errors at once.
     ///
     /// # Errors
     /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
@@ -136,7 +136,7 @@ impl Machine {
 
     /// Finds out what is already installed on the machine.
     pub async fn look(&self) -> Result<Found, SshError> {
-        let output = self.as_root("look", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
+        let output = self.as_root("check what is installed", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
         Ok(found(&output))
     }
 
@@ -167,8 +167,8 @@ impl Machine {
         Ok(installed)
     }
 
-    /// Writes `config` as the node's new configuration if it is given, and starts the node. If a program was uploaded, that program
-    /// replaces the installed program before the start.
+    /// If `config` is given, writes it as the node's new configuration. Then starts the node. If a program was uploaded, that program
+    /// replaces the installed one before the node starts.
     pub async fn set_up(&self, config: Option<String>) -> Result<(), SshError> {
         if let Some(text) = config {
             self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK).await?;
@@ -188,7 +188,7 @@ impl Machine {
         self.as_root(&format!("upload {path}"), &command, bytes, UPLOAD_MAX).await.map(drop)
     }
 
-    /// Stores a program on the node, so that the node can send it to machines of a different architecture.
+    /// Stores a program on the node, so that the node can send the program to machines whose architecture differs from its own.
     pub async fn keep(&self, program: &Program) -> Result<(), SshError> {
         let sha256 = &program.sha256;
         let look = format!(
@@ -257,7 +257,7 @@ impl Machine {
         self.as_root("read the node's configuration", &format!("cat {}", unit::CONFIG), Vec::new(), QUICK).await
     }
 
-    /// Stops the daemon if it runs. Its tasks continue.
+    /// Stops the daemon if it is running. The node's tasks keep running.
     pub async fn halt(&self) -> Result<(), SshError> {
         let command = format!("systemctl stop {0} || [ ! -e /etc/systemd/system/{0} ]", unit::UNIT);
         self.as_root("stop the node", &command, Vec::new(), SETUP_MAX).await.map(drop)
@@ -285,7 +285,7 @@ impl Machine {
         SocketForward::open(self.session.clone(), command, home).await
     }
 
-    /// Runs a short script as the user who has logged in. Returns its standard output.
+    /// Runs a short script as the login user. Returns the script's standard output.
     pub async fn as_user(&self, what: &str, script: &str) -> Result<String, SshError> {
         self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
     }

@@ -29,8 +29,8 @@ impl Proxy {
         Ok((Proxy { command: shown, process }, stream))
     }
 
-    /// Ends the command. If the command has printed an error message, returns that message instead of `error`, which only says that there
-    /// is no connection.
+    /// Ends the command. If `error` only says that there is no connection, and the command has printed an error message, returns that
+    /// message instead.
     pub fn explain(mut self, machine: &str, error: SshError) -> SshError {
         let _ = self.process.kill();
         let _ = self.process.wait();

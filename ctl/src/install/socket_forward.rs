@@ -1,7 +1,8 @@
 //! Forwards a node's control socket to a socket on this machine. For each connection, a command on the node's machine copies the bytes.
 //!
-//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens them as the login user, and
-//! the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
+//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens the remote socket as the
+//! login user, and the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user,
+//! through sudo or doas.
 
 use super::session::Session;
 use super::thread::on_tokio;
@@ -69,8 +70,7 @@ fn elsewhere() -> PathBuf {
     own.unwrap_or_else(std::env::temp_dir)
 }
 
-/// Removes the sockets that an interrupted `disco` has left in `home`. Only the process that holds the folder's lock may call
-/// this. Errors are ignored.
+/// Removes the sockets that an interrupted `disco` has left in `home`. The caller must hold the folder's lock. Errors are ignored.
 pub fn sweep(home: &Path) {
     let left = fs::read_dir(home).into_iter().flatten().flatten();
     for entry in left.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME)) {

@@ -22,7 +22,7 @@ pub struct HostConfig {
     only_identity_files: bool,
     agent: Option<PathBuf>,
     known_hosts: Vec<PathBuf>,
-    /// The command whose standard input and output are the connection: `ProxyCommand`, or `ssh` for `ProxyJump`.
+    /// The command whose standard input and output carry the connection: `ProxyCommand`, or `ssh` for `ProxyJump`.
     through: Option<Vec<String>>,
 }
 

@@ -12,7 +12,7 @@ pub struct Target {
     pub user: String,
     pub trust: Trust,
     pub keys: Keys,
-    /// A command whose standard input and output are the connection to the machine. `None`: connect directly.
+    /// A command whose standard input and output carry the connection to the machine. `None`: connect directly.
     pub through: Option<Vec<String>>,
 }
 

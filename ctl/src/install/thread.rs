@@ -18,7 +18,7 @@ pub async fn on_tokio<T: Send + 'static>(work: impl Future<Output = T> + Send + 
         let _ = tell.send(work.await).await;
     });
     JOBS.get_or_init(start).try_send(job).expect("the channel has no bound, and its thread ends with the process");
-    result.recv().await.expect("a job answers before it ends")
+    result.recv().await.expect("the job on the SSH thread has panicked")
 }
 
 fn start() -> Sender<Job> {

@@ -1,4 +1,5 @@
-//! Decides which host key a machine must present: the one that was given, or one from known_hosts. An unknown key is never accepted.
+//! Decides which host key a machine must present: the one that the caller specifies, or one from known_hosts. An unknown key is never
+//! accepted.
 
 use super::error::SshError;
 use super::known_hosts::{self, BYTES_MAX};
@@ -35,7 +36,7 @@ impl Trust {
     }
 
     /// # Errors
-    /// A given key is invalid, a file cannot be read, or the files list only keys that cannot be checked.
+    /// A given key is invalid, a file cannot be read, or the files contain only keys that `disco` cannot check.
     pub fn expected(&self, machine: &str, host: &str, port: u16) -> Result<Expected, SshError> {
         let mut expected = Expected::default();
         match self {
@@ -153,7 +154,7 @@ mod tests {
         assert!(matches!(expected_keys(), Err(SshError::OnlyOtherKinds { .. })));
         let system = dir.path().join("ssh_known_hosts");
         std::fs::write(&system, format!("h {KEY}\n")).unwrap();
-        let both = Trust::KnownHosts(vec![path.clone(), system]).expected("m", "h", 22).expect("the second file has one");
+        let both = Trust::KnownHosts(vec![path.clone(), system]).expected("m", "h", 22).expect("the second file has a supported key");
         assert!(both.accepts(&key(KEY)));
     }
 }

@@ -46,7 +46,7 @@ pub async fn through(project: &mut Project, machine: &Machine, node: &str, reach
 }
 
 /// Asks the node behind `socket` for a certificate, and retries until the node is ready. Returns the certificate and the nodes' addresses.
-/// `time_limit`: the time limit of one attempt. `gone`: whether the node has ended, so that waiting is useless.
+/// `time_limit`: the time limit of one attempt. `gone`: returns whether the node has exited, in which case there is no point in waiting.
 ///
 /// # Errors
 /// The error of the last attempt, after [`FIRST_NODE_MAX`] or when the node is `gone`.

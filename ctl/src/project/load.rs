@@ -25,7 +25,7 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     let Some(status) = folder.status_if_any().await.map_err(|failure| failure.inside("cannot load cluster.js"))? else { return Ok(()) };
     let (runs_modules, pushed) = (rollout::script_of(&status, &project).version != 0, folder.context.pushed()?);
     // After a takeover or a restore, the cluster runs services that this folder did not send. The user must see the difference before
-    // `disco` replaces them.
+    // `disco` replaces these services.
     if runs_modules && pushed.is_none() && (folder.has_taken_over() || folder.is_restored()) {
         folder.progress.line(
             "the cluster keeps its services; `disco plan` shows what this folder's cluster.js would change, `disco apply` changes it",
@@ -47,12 +47,12 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
 /// # Errors
 /// The script fails, or an image or a file is missing or refused.
 pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Modules) -> Result<(), Failure> {
-    // The leader has to run the script to find out which images the script uses. Skip this step if no module contains the word `image` or
-    // `build`, because the script then declares no image.
+    // Finding out which images the script uses requires the leader to run the script. Skip that request if no module contains the word
+    // `image` or `build`, because the script then declares no image.
     if modules.texts.values().any(|text| text.contains("image") || text.contains("build")) {
         let (context, out) = (folder.context.clone(), folder.out);
         let client = folder.cluster_client()?;
-        let planned = client.plan(modules.request(project)).await.map_err(|e| e.failure("the cluster does not run cluster.js"))?;
+        let planned = client.plan(modules.request(project)).await.map_err(|e| e.failure("the cluster cannot run cluster.js"))?;
         send_changed(client, &context, out, project, &planned.local_images).await?;
         LocalFiles::pack(&context, out, planned.local_files, modules).await?.send(client, out, project).await?;
     }

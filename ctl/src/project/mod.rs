@@ -1,6 +1,6 @@
 //! The project folder that a command operates on: its lock, its journal, its provider and the connection to its cluster.
 //!
-//! `disco` may be killed at any moment. So each step is recorded in the journal before it begins, and can be repeated.
+//! `disco` may be killed at any moment. So each step is recorded in the journal before the step begins, and is safe to repeat.
 
 pub mod admission;
 pub mod load;
@@ -30,7 +30,7 @@ use serde_json::Value;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
-/// These limits are longer than for a single request, because nodes start and stop during a bootstrap.
+/// These limits are longer than those of a command that sends a single request, because nodes start and stop during a bootstrap.
 const TIME_LIMITS: TimeLimits = TimeLimits { answered: Duration::from_secs(20), unreached: Duration::from_secs(4) };
 
 /// How long to wait for an answer from a leader at the end of a bootstrap.
@@ -41,11 +41,11 @@ pub struct Project {
     pub out: Out,
     pub spawner: Spawner,
     pub progress: Progress,
-    /// `None` until the folder has a cluster. A command that fails before that leaves no files behind.
+    /// `None` until the folder has a cluster. If a command fails before then, it leaves no files behind.
     pub settled: Option<Settled>,
     /// What the user has agreed to on the command line.
     pub consent: Consent,
-    /// Set after this folder has taken over an existing cluster, if `scale()` can terminate machines with this provider. `disco bootstrap`
+    /// Set when this folder takes over an existing cluster whose provider lets `scale()` terminate machines. `disco bootstrap`
     /// then skips all steps of client.js, because a newly written client.js may ask for fewer machines than the cluster has.
     pub skips_steps: bool,
     /// Set by `disco restore`, until the cluster has the backup.
@@ -58,7 +58,7 @@ pub struct Project {
 
 /// The operations that differ between the providers. `provider/` has one implementation for each provider.
 ///
-/// The steps of client.js can be repeated: each one first checks what is done already.
+/// The steps of client.js can be repeated: each one first checks what has already been done.
 #[tonic::async_trait(?Send)]
 pub trait Site: Sync {
     /// Returns the provider's driver from the `agent` library. The nodes use the same driver.
@@ -77,7 +77,7 @@ pub trait Site: Sync {
         project.take_options(options)
     }
 
-    /// Whether an interrupted `disco destroy` has ended all machines already. Then only files in `.disco/` are left to remove.
+    /// Whether an interrupted `disco destroy` has already ended all machines. If so, only files in `.disco/` are left to remove.
     fn is_half_removed(&self, _context: &Context) -> Result<bool, Failure> {
         Ok(false)
     }
@@ -109,7 +109,7 @@ pub trait Site: Sync {
     async fn revive(&self, project: &mut Project) -> Result<(), Failure>;
 
     /// Called before machines are ended. Checks that the provider shows this cluster's machines. With another account's credentials, the
-    /// provider shows no machines, as if all had ended.
+    /// provider would show no machines, as if they had all ended.
     async fn check_is_visible(&self, _project: &mut Project) -> Result<(), Failure> {
         Ok(())
     }
@@ -119,8 +119,8 @@ pub trait Site: Sync {
         Ok(false)
     }
 
-    /// Ends the machines of this folder. Anything that does not belong to the cluster keeps running. Returns one message for each thing
-    /// that is left running.
+    /// Ends the machines that this folder manages. Anything that does not belong to the cluster keeps running. Returns one message for each
+    /// thing that is left running.
     async fn destroy(&self, project: &mut Project) -> Result<Vec<String>, Failure>;
 
     /// Whether `destroy` ends this node. It does not end nodes that were installed by hand or from another folder.
@@ -144,7 +144,7 @@ pub trait Site: Sync {
         Ok(Some("run `sudo discod runner --renew /run/disco/runner.sock` there, with the new discod".into()))
     }
 
-    /// Lists the changes that were made to the cluster's provider resources outside of Disco, one line for each change.
+    /// Lists the changes that someone other than Disco has made to the cluster's provider resources, one line for each change.
     fn drift(&self, _context: &Context) -> Result<Vec<String>, Failure> {
         Ok(Vec::new())
     }
@@ -160,12 +160,12 @@ pub trait Site: Sync {
         Ok(Vec::new())
     }
 
-    /// Makes the ports that services request reachable from anywhere, and closes the other ports. Returns what has changed.
+    /// Opens the ports that the services request to all addresses, and closes the other ports. Returns what has changed.
     fn change_ports(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
     }
 
-    /// The price of this many machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines
+    /// The price of `nodes` machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines
     /// cost nothing.
     fn bill(&self, _wish: &Value, _nodes: u32) -> Option<String> {
         None
@@ -178,8 +178,8 @@ pub trait Site: Sync {
     }
 }
 
-/// A function that returns the [`Site`] for a provider's kind, such as `aws` in `cluster.json` or client.js. It fails for an unknown kind.
-/// [`Project`] gets this function from its caller, because `provider/` depends on this module and not the other way round.
+/// A function that returns the [`Site`] for a kind of provider (such as `aws`) from `cluster.json` or client.js. It fails for an unknown
+/// kind. [`Project`] gets this function from its caller, because `provider/` depends on this module and not the other way round.
 pub type Sites = fn(&str) -> Result<&'static dyn Site, Failure>;
 
 /// The folder's cluster. Its id and name are recorded in the journal once, and never change.
@@ -228,7 +228,7 @@ impl Project {
             }
         } else if let Some(cluster) = project.context.cluster()? {
             return Err(Failure::negative(format!("this folder did not create the machines of cluster `{}`", cluster.name))
-                .because("it has no journal; it may only use the cluster and change its services")
+                .because("the folder has no journal; it can only use the cluster and change its services")
                 .hint("use the folder that ran `disco bootstrap`; to forget the cluster here, remove .disco"));
         }
         Ok(project)
@@ -237,7 +237,7 @@ impl Project {
     /// Whether an interrupted `disco destroy` has already removed the provider's file (such as `aws.json`), which `disco` needs to find the
     /// machines. If so, the cluster is gone, because `disco destroy` removes this file only when no machine is left.
     fn must_be_forgotten(&self) -> Result<bool, Failure> {
-        // `cluster.json`, which names the provider, may be gone already. Then the remaining files show how far the removal got.
+        // `cluster.json`, which names the provider, may be gone already. In that case, the remaining files show how far the removal got.
         match self.context.cluster()? {
             Some(cluster) => (self.sites)(&cluster.provider)?.is_half_removed(&self.context),
             None => self.context.is_half_removed(),
@@ -261,7 +261,7 @@ impl Project {
     /// continues the same cluster.
     ///
     /// # Errors
-    /// The folder's cluster has another name, the name is invalid, or a file cannot be written.
+    /// The folder's cluster has a different name, the name is invalid, or a file cannot be written.
     pub fn decide(&mut self, name: &str, provider: &str) -> Result<(), Failure> {
         if self.settled.is_some() {
             return self.check_name(name);
@@ -301,7 +301,7 @@ impl Project {
     /// Stores what client.js says about the cluster and its machines, before any machine is changed.
     ///
     /// # Errors
-    /// client.js names another cluster or provider than before, or a file cannot be written.
+    /// client.js names a different cluster or provider than before, or a file cannot be written.
     pub fn take_options(&mut self, options: &Options) -> Result<(), Failure> {
         if let Some(site) = self.settled.as_ref().filter(|site| site.cluster.provider != options.provider) {
             let (was, is) = (&site.cluster.provider, &options.provider);
@@ -311,7 +311,7 @@ impl Project {
         self.check_name(&options.name)?;
         (self.sites)(&options.provider)?.take_options(&self.context, options)?;
         self.decide(&options.name, &options.provider)?;
-        // client.js may list other machines than before.
+        // The machines listed in client.js may have changed.
         self.open_provider()
     }
 
@@ -360,10 +360,10 @@ impl Project {
         first.ok_or_else(|| Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"))
     }
 
-    /// Records in the journal that a step begins.
+    /// Records in the journal that a step is about to begin.
     ///
     /// # Errors
-    /// The journal cannot be written. Then the caller must not begin the step.
+    /// The journal cannot be written. In that case, the caller must not begin the step.
     pub fn begin(&mut self, step: &str) -> Result<(), Failure> {
         self.note(What::Begin { step: step.to_owned() })
     }
@@ -461,7 +461,7 @@ impl Project {
         self.context.remember(status, &managers.ids, &addresses)
     }
 
-    /// Removes `.disco/` again if no cluster and no instance was created, so that a failed first bootstrap leaves no files. Best effort.
+    /// Removes `.disco/` if neither a cluster nor an instance was created, so that a failed first bootstrap leaves no files. Best effort.
     pub fn leave_no_trace(self) {
         if self.settled.is_none() && !self.context.file("instances").exists() {
             let _ = self.context.remove_disco(self.lock);

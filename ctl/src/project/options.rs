@@ -5,7 +5,7 @@ use proto::v1;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-/// The options as the script's process returns them: durations in milliseconds, and `replace_after` is null for "never".
+/// The options in the form that the script's process returns: durations are in milliseconds, and `replace_after` is null for "never".
 #[derive(Clone, Debug, PartialEq)]
 pub struct Options {
     pub name: String,
@@ -22,7 +22,7 @@ impl Options {
         Some(Options { name, provider, value: value.clone() })
     }
 
-    /// The options that client.js gave to the provider's `init({…})`. `None`: they do not have the fields of `T`.
+    /// The options that client.js gave to the provider's `init({…})`. Returns `None` if they cannot be deserialized as a `T`.
     pub fn of_provider<T: DeserializeOwned>(&self) -> Option<T> {
         serde_json::from_value(self.value.get("provider")?.clone()).ok()
     }

@@ -1,4 +1,4 @@
-//! Configures the provider's firewall so that the ports open to everybody are exactly the ones that the services request.
+//! Configures the provider's firewall: a port is open to everybody if, and only if, a service requests it.
 
 use crate::folder::context::Context;
 use crate::project::Site;

@@ -16,8 +16,8 @@ pub struct Backup {
 }
 
 impl Project {
-    /// Fails if the cluster name in client.js differs from the name in the backup, because cluster.js names its cluster and runs in no
-    /// other.
+    /// Fails if the cluster name in client.js differs from the name in the backup, because the restored cluster.js contains the old name,
+    /// and runs only in a cluster with that name.
     pub fn check_restored_name(&self, name: &str) -> Result<(), Failure> {
         let Some(wanted) = self.backup.as_ref().filter(|backup| backup.name != name).map(|backup| plain(&backup.name)) else {
             return Ok(());
@@ -47,8 +47,8 @@ impl Project {
         match (self.is_restored(), self.backup.is_some()) {
             (false, true) => self.begin(STEP),
             (false, false) if self.settled()?.journal.is_unfinished(STEP) => {
-                Err(Failure::negative("the restore of this cluster has not ended")
-                    .hint("`disco restore FILE` continues it, and `disco destroy` gives it up"))
+                Err(Failure::negative("the restore of this cluster has not finished")
+                    .hint("`disco restore FILE` continues it, and `disco destroy` abandons it"))
             }
             _ => Ok(()),
         }
@@ -58,8 +58,8 @@ impl Project {
     /// going to have.
     ///
     /// # Errors
-    /// client.js has made no node, or the cluster refuses the backup. Only a new cluster, or one that was restored from the same
-    /// backup, accepts it.
+    /// client.js has not created a node, or the cluster refuses the backup. A cluster accepts the backup only if the cluster is new or was
+    /// restored from the same backup.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(Backup { content, .. }) = self.backup.clone() else { return Ok(()) };
         if self.client()?.is_none() {

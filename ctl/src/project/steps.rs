@@ -22,7 +22,7 @@ pub async fn healthy(project: &mut Project) -> Result<bool, Failure> {
 pub async fn scale(project: &mut Project, options: &Options, nodes: u32) -> Result<(), Failure> {
     project.send_backup(nodes).await?;
     // The name of this step does not contain the number of nodes. If it did, an interrupted step "scale to 3" would stay unfinished in the
-    // journal, even after a later step "scale to 2" has succeeded.
+    // journal, even after a later step "scale to 2" had succeeded.
     project.begin(SCALE)?;
     let outcome = project.kind()?.scale(project, Some(options), nodes).await.map(drop);
     project.end(SCALE, outcome, |()| nodes.to_string())

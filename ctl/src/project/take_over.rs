@@ -1,8 +1,8 @@
 //! Lets this project folder take over a cluster whose original project folder is lost.
 //!
-//! Root on a manager's machine can get an administrator's certificate there, and `disco` uses this method. But `disco` must never take over
-//! a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only together with `--take-over`
-//! and the cluster's id.
+//! Anyone with root access to a manager's machine can get an administrator's certificate there, and that is how `disco` gets one. But
+//! `disco` must never take over a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only
+//! together with `--take-over` and the cluster's id.
 
 use crate::folder::context::{ClusterFile, JOURNAL};
 use crate::folder::journal::{Journal, What};
@@ -26,7 +26,7 @@ pub struct Consent {
     pub take_over: Option<String>,
 }
 
-/// A cluster that was found on the machines of client.js.
+/// A cluster that was found on the machines that client.js describes.
 pub struct Stranger {
     pub id: ClusterId,
     /// `None`: the machines do not report the name.

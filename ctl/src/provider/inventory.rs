@@ -70,8 +70,8 @@ impl Inventory {
         context.write_json(FILE, self)
     }
 
-    /// Updates the inventory to match the hosts in client.js, including their order. A machine that client.js no longer lists stays as long
-    /// as something may be installed on it.
+    /// Updates the inventory to match the hosts in client.js, including their order. If client.js no longer lists a machine, its entry is
+    /// kept for as long as something might still be installed on the machine.
     pub fn take(&mut self, listed: &[HostOption]) {
         self.hosts.iter_mut().for_each(|entry| entry.listed = false);
         for host in listed {
@@ -114,13 +114,13 @@ impl Inventory {
         self.hosts.iter().filter(|entry| entry.listed).cloned().collect()
     }
 
-    /// The machines that may have a node, in the form that the provider takes.
+    /// The machines that might have a node, converted to the provider's `Host` type.
     pub fn provider_hosts(&self) -> Vec<Host> {
         self.hosts.iter().filter(|entry| entry.touched).map(|entry| Host { id: entry.id(), address: entry.node_address() }).collect()
     }
 
     /// # Errors
-    /// As [`HostConfig::of`], or the SSH configuration names a user that cannot install a node.
+    /// [`HostConfig::of`] fails, or the login user is the node's own user (see [`check_login`]).
     pub fn target(&self, entry: &Entry) -> Result<Target, Failure> {
         let config = HostConfig::of(&entry.address, entry.user.as_deref(), entry.port)?;
         let target = config.target(self.key.clone(), entry.host_key.clone());

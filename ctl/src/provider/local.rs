@@ -17,7 +17,7 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How many lines of an instance's log an error contains.
+/// How many lines of an instance's log to include in an error message.
 const LOG_LINES_SHOWN: usize = 3;
 /// How many times `scale` restarts stopped instances before it returns an error.
 const REVIVALS_MAX: usize = 3;
@@ -126,7 +126,7 @@ fn control_socket(project: &Project, id: &str) -> PathBuf {
     instance_file(project, id, "data").join("control.sock")
 }
 
-/// Adds the last lines of the instance's log, which say why the node does not start.
+/// Adds the last lines of the instance's log to the error, because they show why the node does not start.
 fn with_last_log_lines(project: &Project, id: &str, failure: Failure) -> Failure {
     let path = instance_file(project, id, "discod.log");
     let text = std::fs::read(&path).unwrap_or_default();

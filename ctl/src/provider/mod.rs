@@ -16,8 +16,8 @@ use agent::drivers::provider::Provider;
 use agent::model::ids::ClusterId;
 use proto::v1;
 
-/// The `Site` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. A folder has an empty kind
-/// if it got its certificate through a control.sock, because it then does not know the provider.
+/// The `Site` for the kind of provider that `cluster.json` or client.js names. An empty kind counts as `local`. The kind is empty in a
+/// folder that got its certificate through a control.sock, because such a folder does not know the provider.
 ///
 /// # Errors
 /// This `disco` does not know the provider: a newer version of `disco` has written the folder.
@@ -46,24 +46,24 @@ pub fn drift_or_warning(context: &Context, out: Out) -> Vec<String> {
 }
 
 /// Repairs the cluster's provider resources that were changed outside of Disco, and prints each repair. A failure is only a warning,
-/// because the services run without the repair.
+/// because the services can run even without the repair.
 pub fn repair_or_warning(context: &Context, out: Out) {
     let repaired = of_folder(context).and_then(|site| site.repair(context));
     repaired.unwrap_or_else(|failure| warned(out, &failure)).iter().for_each(|line| out.say(format!("repaired: {line}")));
 }
 
-/// The ports that [`change_ports`] would open to everybody or close. `ports` is the cluster's list of open ports. A failure is only a
+/// Returns the changes that [`change_ports`] would make. `ports` is the cluster's list of open ports. A failure is only a
 /// warning.
 pub fn port_changes_or_warning(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) -> Vec<v1::PlannedChange> {
     of_folder(context).and_then(|site| site.port_changes(context, ports)).unwrap_or_else(|failure| warned(out, &failure))
 }
 
-/// Opens the ports that services request to everybody, closes all other ports, and prints the changes.
+/// Makes the ports that services request reachable from any address, closes all other ports, and prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(of_folder(context), context, ports, |line| out.say(line));
 }
 
-/// The provider of the cluster that this folder has made. If the folder has not made a cluster, returns `local`, which has nothing to
+/// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to
 /// change.
 fn of_folder(context: &Context) -> Result<&'static dyn Site, Failure> {
     let cluster = context.own_cluster()?;

@@ -1,5 +1,5 @@
-//! Checks a listed host before `disco` deletes its data. The host must not be a node of another cluster, or a node of this cluster under a
-//! different address.
+//! Checks a listed host before `disco` deletes its data. The host must be neither a node of another cluster nor a node that this cluster
+//! knows under a different address.
 //!
 //! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches hosts to nodes by address. Without
 //! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
@@ -19,14 +19,16 @@ use proto::v1;
 pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(), Failure> {
     match &found.cluster {
         Some(other) if *other != cluster.to_string() => {
-            Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address))
-                .hint("a host can be in one cluster only: remove it from the list, or from the other cluster with `disco scale` or `disco destroy` in that cluster's folder"))
+            Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address)).hint(
+                "a host can be in only one cluster: remove it from the list, or free it by running `disco scale` or \
+                 `disco destroy` in the other cluster's folder",
+            ))
         }
         _ => Ok(()),
     }
 }
 
-/// A node runs as a user of its own, which is created and removed together with the node. So that user must not exist before the
+/// A node runs as a dedicated user, which is created and removed together with the node. This user must therefore not exist before the
 /// installation.
 ///
 /// # Errors
@@ -43,7 +45,7 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
 }
 
 /// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
-/// Nodes are normally matched by id. A joining node may not have stored its id yet, so it is matched by the address in its configuration.
+/// Nodes are normally matched by id. A joining node that has not stored its id yet is matched by the address in its configuration.
 pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.
 const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
-/// What differs between the providers.
+/// The provider-specific settings for [`run`].
 pub struct Again {
     /// How long to wait for a leader's answer after instances were started.
     pub answers_within: Duration,
@@ -23,7 +23,7 @@ pub struct Again {
 const VOTE_MAX: Duration = Duration::from_secs(20);
 
 /// # Errors
-/// An instance does not start, or all instances run and no leader answers.
+/// An instance does not start, or no leader answers even though all instances are running.
 pub async fn run(
     project: &mut Project,
     again: Again,

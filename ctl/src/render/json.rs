@@ -12,7 +12,7 @@ pub fn planned(change: &v1::PlannedChange) -> Value {
     json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail })
 }
 
-/// An item of `ca ls --json`. `own`: the folder that runs the command uses this administrator's certificate.
+/// An item of `ca ls --json`. `own` is true if the current project folder uses this administrator's certificate.
 pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     json!({
         "name": admin.name,

@@ -123,8 +123,8 @@ impl Page {
         self.family::<&str, _, 0>(name, help, [([], value)]);
     }
 
-    /// Writes all samples of one metric. A name that ends with `_total` marks a counter, which only grows. Writes nothing if there are no
-    /// samples.
+    /// Writes all samples of one metric. If `name` ends with `_total`, the metric is a counter (it only grows); otherwise it is a gauge.
+    /// Writes nothing if there are no samples.
     fn family<L: AsRef<str>, V: Display, const N: usize>(
         &mut self,
         name: &str,

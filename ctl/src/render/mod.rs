@@ -1,5 +1,5 @@
-//! Shows answers: as tables for people, as JSON for programs. The current time and the colour setting are arguments, so that
-//! tests always get the same text.
+//! Renders the cluster's answers: as tables for people, and as JSON for programs. The current time and the colour setting are arguments, so
+//! that tests always get the same text.
 
 pub mod json;
 pub mod metrics;

@@ -9,7 +9,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
-/// The addresses of the public services, and what is wrong with the nodes that serve them.
+/// The addresses of the public services, and any problems of the nodes that serve them.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Public {
     /// For each service: its name, the URL to open in a browser, and its other public names.
@@ -41,7 +41,7 @@ impl Public {
             }
             match (http.ip().is_loopback(), host) {
                 (true, host) if host == "true" || services.len() == 1 => format!("http://{}{port}{path}", http.ip()),
-                // Browsers resolve names that end in `.localhost` to the user's own machine, whether DNS knows the name or not.
+                // Browsers resolve names that end in `.localhost` to the user's own machine, even if the name is not in DNS.
                 (true, host) => format!("http://{host}.localhost{port}{path}"),
                 (false, "true") => format!("http://{}{port}", of_node().map_or("?", |(host, _)| host)),
                 (false, host) => format!("http://{host}{port}{path}"),

@@ -28,8 +28,8 @@ pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Str
     text
 }
 
-/// A table with one line for each service. The first project's services come first. The services of each other project follow under a line
-/// with that project's name.
+/// A table with one line for each service. The first project's services come first. Every further project gets a line with its name,
+/// followed by its services.
 pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["SERVICE", "RUNNING", "VERSION", "ADDRESSES", "NOTE"]);
     let mut of_projects: Vec<(Project, &v1::Service)> = services.iter().map(|service| (Project::of(&service.name), service)).collect();
@@ -57,8 +57,8 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
     table.render(|h| paint.dim(h), colour)
 }
 
-/// Whether the task is healthy, as decided by the cluster (`TaskRecord::is_healthy`). Nodes of earlier releases do not send this value, so
-/// this function then derives it from the states of the task and its node.
+/// Whether the task is healthy, as decided by the cluster (`TaskRecord::is_healthy`). Nodes of earlier releases do not send this value, in
+/// which case this function derives it from the states of the task and its node.
 pub fn is_healthy(task: &v1::Task, nodes: &[v1::Node]) -> bool {
     let is_lost = || nodes.iter().any(|node| node.id == task.node && node.state == "lost");
     task.healthy.unwrap_or_else(|| task.state == "exited" || task.state == "running" && !is_lost())
@@ -190,7 +190,7 @@ fn tasks(tasks: &[v1::Task], nodes: &[v1::Node], paint: Paint) -> String {
     table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// The ids of the tasks on this node that have not ended.
+/// The ids of this node's tasks, excluding those that have ended.
 pub fn tasks_on(status: &v1::Status, node: &str) -> Vec<String> {
     let tasks = status.services.iter().flat_map(|s| &s.tasks);
     tasks.filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed")).map(|t| t.id.clone()).collect()

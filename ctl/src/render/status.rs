@@ -112,8 +112,8 @@ pub fn instances(instances: &[v1::Instance], nodes: &[v1::Node], paint: Paint) -
     table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// Describes the node's role and its number of tasks, for example `leader, 3 tasks`. The cluster has to replace both if the node is
-/// removed.
+/// Describes the node's role and its number of tasks, for example `leader, 3 tasks`. If the node is removed, other nodes have to take over
+/// this role and these tasks.
 pub fn standing(status: &v1::Status, node: &v1::Node) -> String {
     let tasks = status.services.iter().flat_map(|s| &s.tasks).filter(|t| t.wanted && t.node == node.id).count();
     let role = if node.leader { "leader" } else { node.role.as_str() };

@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 /// The nodes' counters at one point in time.
 pub struct Counts {
     at: Instant,
-    /// Maps a node's id and a service to the number of requests and the number of errors.
+    /// Maps `(node id, service)` to `(requests, errors)`.
     of: BTreeMap<(String, String), (u64, u64)>,
 }
 
@@ -31,7 +31,7 @@ impl Counts {
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
         for ((at, service), (requests, errors)) in self.of.iter().filter(|((at, _), _)| node.is_none_or(|node| node == at)) {
-            // Skip a count that is missing in `before`: it may include requests from before the interval.
+            // Skip a count that is missing in `before`: it may include requests that arrived before the interval began.
             let Some(old) = before.of.get(&(at.clone(), service.clone())) else {
                 all.entry(service.clone()).or_default();
                 continue;

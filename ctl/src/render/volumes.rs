@@ -51,7 +51,7 @@ pub struct ListedCopy<'a> {
     pub place: &'a v1::VolumeCopies,
 }
 
-/// All copies of the volume that the cluster lists, the oldest first.
+/// Returns all of the volume's copies that the cluster lists, oldest first.
 pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
@@ -148,7 +148,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node)
 }
 
-/// Returns the volumes on this node that were replaced by restored copies. Their data stays until an administrator deletes it.
+/// Returns this node's volumes that restored copies have replaced. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
 }

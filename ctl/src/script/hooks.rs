@@ -80,8 +80,8 @@ impl Script {
     }
 }
 
-/// Returns memory to the system while a hook waits, because a hook may wait for minutes. Releases the pages of code that is no longer
-/// running, and the stack pages that earlier deep calls have used. This function never returns.
+/// Returns memory to the system while a hook waits, because a hook may wait for minutes. Releases code pages that are no longer in use, and
+/// stack pages left over from earlier deep calls. This function never returns.
 async fn give_memory_back<T>() -> T {
     loop {
         async_io::Timer::after(syscall::CODE_KEPT).await;
@@ -101,8 +101,8 @@ fn broke(error: &ScriptError) -> Failure {
     }
 }
 
-/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own `failure`, because it has more detail
-/// than the exception's text.
+/// Builds the error for a failed step whose exception the script did not catch. Uses the step's own `failure`, which has more detail than
+/// the exception's text.
 fn in_script(failure: Failure, error: &ScriptError) -> Failure {
     match error {
         ScriptError::Failed { stack, .. } if !stack.trim().is_empty() => {

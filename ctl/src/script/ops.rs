@@ -1,4 +1,4 @@
-//! Carries out what client.js asks for while it runs, such as `cluster.scale`, `key.get` and `ask`.
+//! Carries out the operations that a running client.js requests, such as `cluster.scale`, `key.get` and `ask`.
 
 use crate::cluster::client::mismatched;
 use crate::folder::modules;

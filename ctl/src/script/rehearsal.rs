@@ -1,4 +1,4 @@
-//! Implements `disco plan` when there is no cluster yet: runs client.js, and records the steps that it asks for without carrying them out.
+//! Implements `disco plan` when there is no cluster yet: runs client.js, and records the requested steps instead of carrying them out.
 //!
 //! Nothing is changed. The script's questions are printed and answered with "no". The script functions `run` and `fetch` would have real
 //! effects, so each call to them fails with an error that names the function.

@@ -51,7 +51,7 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
     lines.map(|line| cut(&line, columns) + "\n").collect()
 }
 
-/// The part of a line that fits. Colours take no space.
+/// Truncates a line to `columns` characters. Colour codes do not count towards the width.
 fn cut(line: &str, columns: usize) -> String {
     let (mut text, mut width, mut in_code, mut has_colour) = (String::new(), 0, false, false);
     // Where the last visible character begins.
@@ -84,11 +84,11 @@ mod tests {
             || vec!["head\n".to_owned(), "\nservices\na\nb\nc\nd\n".into(), "\nproblems\nx\n".into(), "\nevents\n1\n2\n3\n".into()];
         let all = blocks().concat();
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 40, 80), all);
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 16, 80), all, "the cursor has a row of its own");
+        assert_eq!(fit(blocks(), &[First(1), Last(3)], 16, 80), all, "15 lines and the cursor must fit in 16 rows");
         let expected = "head\n\nservices\na\nb\nc\nd\n\nproblems\nx\n\nevents\n… 2 more\n3\n";
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 15, 80), expected);
         let expected = "head\n\nservices\n… 4 more\n\nproblems\nx\n\nevents\n… 3 more\n";
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 11, 80), expected, "problems stay");
+        assert_eq!(fit(blocks(), &[First(1), Last(3)], 11, 80), expected, "the problems must not be shortened");
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 3, 80), "head\n\n");
     }
 

@@ -5,13 +5,13 @@ use time::{Date, Duration, OffsetDateTime, PrimitiveDateTime, Time, UtcOffset, f
 /// A local time as people type it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LocalTime {
-    /// `None`: the most recent moment with this time of day.
+    /// If `None`, the value means the most recent occurrence of this time of day.
     date: Option<Date>,
     time: Time,
 }
 
 impl LocalTime {
-    /// Understands `14:30`, `14:30:05`, `2026-12-22`, and a date and a time with a space or a `T` between them.
+    /// Accepts a time (`14:30`, `14:30:05`), a date (`2026-12-22`), or both, separated by a space or a `T`.
     pub fn parse(text: &str) -> Option<LocalTime> {
         // The order of these attempts matters: the parser for times also accepts a date before the time, and ignores the date.
         if let Ok(both) = PrimitiveDateTime::parse(&text.replacen(' ', "T", 1), &Iso8601::DATE_TIME) {
@@ -24,7 +24,7 @@ impl LocalTime {
         Some(LocalTime { date: None, time })
     }
 
-    /// Milliseconds since 1970. `zone`: returns how far the local time is ahead of UTC at a given time.
+    /// Converts this time to milliseconds since 1970. `zone` must return the local UTC offset at a given moment.
     pub fn at_ms(self, now_ms: u64, zone: impl Fn(u64) -> UtcOffset) -> u64 {
         let now = at(now_ms, zone(now_ms));
         let local = PrimitiveDateTime::new(self.date.unwrap_or(now.date()), self.time);
@@ -97,6 +97,6 @@ mod tests {
         assert_eq!(time("2026-12-21 01:30"), NOW - 24 * HOUR);
         let shown = written(NOW, zone(NOW));
         assert_eq!(shown, "2026-12-22 02:30:00.000");
-        assert_eq!(time(&shown), NOW, "what is shown can be typed");
+        assert_eq!(time(&shown), NOW, "a formatted time must parse back to the same moment");
     }
 }

@@ -25,7 +25,7 @@ impl Exit {
         match self {
             Exit::Done => 0,
             Exit::No => 1,
-            // For `plan`, 2 means changes: `Failure::into_no` turns its errors into 1.
+            // For `plan`, 2 means "there are changes", so that command uses `Failure::into_no` to exit with 1 on errors.
             Exit::Broke | Exit::Changes => 2,
             Exit::Program(code) => code,
         }
@@ -57,7 +57,7 @@ impl Failure {
         self
     }
 
-    /// Adds an error and all its sources, except those with the same text as the line above them.
+    /// Adds an error and all its sources as causes. Skips any cause that would only repeat the previous line.
     pub fn caused_by(mut self, error: &(dyn Error + '_)) -> Failure {
         let mut next = Some(error);
         while let Some(error) = next {
@@ -96,7 +96,7 @@ impl Failure {
         &self.what
     }
 
-    /// The message and its causes joined into one line, for progress lines and a script's exceptions.
+    /// The message and its causes joined into one line, for use in progress lines and in exceptions thrown to a script.
     pub fn in_one_line(&self) -> String {
         let mut line = self.what.clone();
         for cause in &self.causes {

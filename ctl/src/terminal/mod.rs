@@ -1,4 +1,4 @@
-//! Input and output on the terminal. This folder knows nothing about clusters.
+//! Input and output on the terminal. This module knows nothing about clusters.
 
 pub mod live;
 pub mod local_time;

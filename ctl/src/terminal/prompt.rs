@@ -50,7 +50,7 @@ pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     line.ok_or_else(|| Failure::negative("nothing was changed"))
 }
 
-/// Collects keys until Enter. Returns `None` if the user pressed Ctrl-C or Ctrl-D, or the input has ended.
+/// Collects keystrokes until Enter. Returns `None` if the user pressed Ctrl-C or Ctrl-D, or the input has ended.
 fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     for key in keys {
@@ -60,8 +60,8 @@ fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Ve
             3 | 4 => break,
             // Ctrl-U
             21 => line.clear(),
-            // Backspace deletes one UTF-8 character, which may have several bytes. Every byte after the character's first begins with the
-            // bits `10` (RFC 3629).
+            // Backspace deletes one UTF-8 character, which may have several bytes. All but the first of those bytes begin with the bits
+            // `10` (RFC 3629).
             8 | 127 => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
             byte => line.push(byte),
         }

@@ -1,4 +1,4 @@
-//! The terminal in raw mode: `disco` gets every key, even Ctrl-C, and can pass it on to a remote program.
+//! The terminal in raw mode: `disco` receives every keystroke, even Ctrl-C, and can pass it on to a remote program.
 
 use rustix::termios::{OptionalActions, Termios, tcgetattr, tcgetwinsize, tcsetattr};
 use std::io::{self, IsTerminal, stdin, stdout};

@@ -18,7 +18,7 @@ impl Table {
         self.rows.push(cells.iter().map(|c| plain(c)).collect());
     }
 
-    /// The table as text, without spaces at the ends of lines. `paint` gets the index of a column and the text of a cell.
+    /// Renders the table as text, without trailing spaces. `paint` is called with each cell's column index and text.
     pub fn render(&self, paint_heading: impl Fn(&str) -> String, paint: impl Fn(usize, &str) -> String) -> String {
         let widths: Vec<usize> = (0..self.headings.len())
             .map(|c| self.rows.iter().map(|r| r[c].chars().count()).max().unwrap_or(0).max(self.headings[c].len()))

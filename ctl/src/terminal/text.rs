@@ -1,4 +1,4 @@
-//! How text looks on a terminal: colours, control characters, ages and sizes. The current time and the colour setting are
+//! Formats text for the terminal: colours, control characters, ages and sizes. The current time and the colour setting are
 //! arguments, so that tests always get the same text.
 
 use std::io::IsTerminal as _;
@@ -71,7 +71,8 @@ pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// The age in one unit: `3s`, `5m`, `2h` or `4d`. If `at_ms` is in the future, because a node's clock is ahead of ours, the age is `0s`.
+/// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future, which can happen when a node's clock is
+/// ahead of ours.
 pub fn age(now_ms: u64, at_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(at_ms) / 1000;
     match seconds {

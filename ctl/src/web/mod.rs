@@ -1,8 +1,9 @@
 //! A small web server on the user's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
 //!
-//! Every web page that the user opens in a browser can send requests to this machine. The page cannot read the answers, unless its own
+//! Any web page that the user opens in a browser can send requests to this machine. The page cannot read the answers unless the page's
 //! domain name resolves to this machine (DNS rebinding). In such an attack, the requests have the page's domain name in their `Host`
-//! header. So if this server listens at a loopback address, it refuses every request whose `Host` header names another host.
+//! header. To block the attack, a server that listens on a loopback address refuses every request whose `Host` header names another
+//! host.
 
 use crate::terminal::message::Failure;
 use async_io::Async;
@@ -26,7 +27,7 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub type Answer = Response<Body>;
 
-/// What the server shows.
+/// Produces the server's answers.
 pub trait Handler: Send + Sync + 'static {
     /// `path` begins with `/`. `query` is empty if the URL has none.
     fn answer(&self, path: &str, query: &str) -> impl Future<Output = Answer> + Send;

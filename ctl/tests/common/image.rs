@@ -12,7 +12,7 @@ use std::{
 pub fn archive(folder: &Path, words: &str) -> PathBuf {
     let tar = |from: &Path, to: &Path| {
         let packed = Command::new("tar").arg("-cf").arg(to).arg("-C").arg(from).arg(".").status();
-        assert!(packed.is_ok_and(|status| status.success()), "tar packs {}", from.display());
+        assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", from.display());
     };
     let (root, image) = (folder.join(words).join("root"), folder.join(words).join("image"));
     let (layer, whole) = (image.join("layer.tar"), folder.join(words).join("image.tar"));

@@ -1,5 +1,5 @@
-//! Provides `Project`, a project folder with a real cluster. Tests may damage this cluster. Dropping a `Project` ends all processes of its
-//! cluster.
+//! Provides `Project`, a project folder with a real cluster. Tests are free to damage this cluster. Dropping a `Project` ends all processes
+//! of its cluster.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub mod bucket;
@@ -29,9 +29,9 @@ const SERVER_JS: &str = include_str!("../../../scripts/examples/local/server.js"
 /// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the variants.
 pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built = Path::new(DISCO).with_file_name("examples").join("variant");
-    assert!(built.is_file(), "cargo build --workspace --examples makes {}", built.display());
+    assert!(built.is_file(), "{} is missing: run `cargo build --workspace --examples`", built.display());
     let path = folder.join(format!("discod-{name}"));
-    // Stripping debug information shrinks the program to a quarter of its size. That saves time, because every node gets a copy.
+    // Stripping the debug information shrinks the program to a quarter of its size. That saves time, because every node gets a copy.
     let stripped = Command::new("strip").arg("-o").arg(&path).arg(&built).status();
     if !stripped.is_ok_and(|status| status.success()) {
         fs::copy(&built, &path).expect("the disk works");
@@ -302,7 +302,8 @@ pub fn kill(pid: u32) {
     kill_together(&[pid]);
 }
 
-/// Kills all processes at the same moment. Otherwise the remaining nodes could restart the first process before the last process is killed.
+/// Kills these processes all at once. If they were killed one by one, the surviving nodes could restart the first before the last is
+/// killed.
 pub fn kill_together(pids: &[u32]) {
     let _ = Command::new("kill").arg("-9").args(pids.iter().map(u32::to_string)).stderr(Stdio::null()).status();
 }
@@ -312,8 +313,8 @@ pub fn is_running(pid: u32) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// The factor by which the test machine may be slower than an idle one. Tests state how long a step takes on an idle machine, and
-/// [`wait_until`] multiplies that time by this factor. Tests print the times that they measure, but do not fail because of them.
+/// How many times slower than an idle machine the test machine is allowed to be. Tests state how long a step takes on an idle machine, and
+/// [`wait_until`] multiplies that time by this factor. Tests print the durations that they measure, but make no assertions about them.
 pub const SLOWER: u32 = 10;
 
 /// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics with a message that contains `what` and

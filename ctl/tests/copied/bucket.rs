@@ -19,7 +19,7 @@ fn a_volume_comes_back_from_its_bucket_with_disco_and_with_restic() {
     fails(&project, &["volume", "backup", "data"], "NoSuchBucket");
     storage.make_bucket();
 
-    // This file is large enough to fill more than one pack file of the restic repository.
+    // This file is large enough to fill more than one pack file in the restic repository.
     let photo = noise(20 << 10);
     project.ok(&["volume", "backup", "data"]);
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");

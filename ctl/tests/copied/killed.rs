@@ -114,7 +114,7 @@ fn no_kill_during_a_copy_a_move_or_a_restore_damages_the_data() {
         assert!(lines(&result).starts_with(if work == "move" { &left } else { &before }), "round {round}: writes were lost");
         [&old, &new, &result].into_iter().for_each(|volume| check_numbers(volume));
         settle(&project);
-        assert!(new == old || lines(&old) == left, "round {round}: no task may write to the old volume any more");
+        assert!(new == old || lines(&old) == left, "round {round}: the old volume changed after it was replaced");
         let (hit, took) = (!copying.is_empty(), began.elapsed());
         println!("{work}: killed the {victim} {delay:?} into step {children} (still copying: {hit}); success: {has_worked}; {took:.1?}");
     }

@@ -1,4 +1,4 @@
-//! Tests the volume option `on_loss`, which restores a volume from its newest copy (backup) when its node is lost.
+//! Tests the volume option `on_loss`, which restores a volume from its newest copy (backup) when the volume's node is lost.
 //! In this test, the daemon on the volume's node hangs, but the service's task keeps running. The runner must end this task before the
 //! cluster replaces the volume. Otherwise two tasks would write at the same time.
 
@@ -42,7 +42,7 @@ fn a_service_goes_on_with_its_copy_by_itself_and_never_has_two_writers() {
     let copied = length();
     wait_until(SOON, "the service to continue from the copy", || length() > copied, || project.tell());
 
-    // Bring the node back. Its data must stay unchanged, and no task may use it.
+    // Bring the node back. Its old volume must stay unchanged, and tasks must not use that volume.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.pid(&name(&instance)).into_iter().for_each(|pid| signal("-CONT", pid));
     project.wait_for_managers(3, SOON);

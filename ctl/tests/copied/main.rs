@@ -1,5 +1,5 @@
-//! Tests copies (backups) of volumes. The test in this file copies the volume of a running service to another node. Then it kills the
-//! volume's node, and checks that the service continues with the copy. The nodes run containers, so the tests need root.
+//! Tests making and restoring copies (backups) of volumes. The test in this file copies the volume of a running service to another node.
+//! Then it kills the volume's node, and checks that the service continues with the copy. The nodes run containers, so the tests need root.
 
 mod bucket;
 #[path = "../common/mod.rs"]
@@ -58,7 +58,7 @@ fn noise(kib: usize) -> Vec<u8> {
     (0..kib).flat_map(|_| agent::drivers::pki::random_bytes::<1024>()).collect()
 }
 
-/// Adds these lines to `configure()`.
+/// Inserts `options` into the script's `configure()`, and applies the script.
 fn declare(project: &Project, options: &str) {
     project.write("cluster.js", &SCRIPT.replace("// options", options));
     project.ok(&["apply", "--yes"]);
@@ -122,7 +122,7 @@ fn a_service_goes_on_with_the_copy_of_its_volume_when_its_node_is_lost() {
     let goes_on = || written(&project).is_some_and(|(lines, _)| lines > first);
     wait_until(SOON, "the service to continue from the copy", goes_on, || project.tell());
 
-    // Bring the node back. It still has the old volume, but no task may use it.
+    // Bring the node back. It still has the old volume, but tasks must not use it.
     fs::rename(&away, &program).expect("the instance has its own program");
     project.wait_for_managers(3, SOON);
     wait_until(SOON, "the old task to be forgotten", || project.tasks("db").len() == 1, || project.tell());

@@ -1,4 +1,4 @@
-//! Tests the options for copies (backups) of a volume, `disco volume move`, and `disco volume restore --from`.
+//! Tests a volume's backup options, and the commands `disco volume move` and `disco volume restore --from`.
 
 use crate::{SOON, common::wait_until, declare, fails, folder_of, noise, volumes, writing, written};
 use std::{fs, time::Instant};
@@ -29,8 +29,8 @@ fn copies_follow_their_options_a_move_takes_all_files_and_a_folder_replaces_them
     let [first, second] = ["c", "z"].map(|name| fs::metadata(seen.join(name)).expect("the copy has the file").len());
     assert!(first == second || first == second + 1, "{first} and {second} lines");
 
-    // Move the volume to the node that stores its copies. Volume and copies are then on the same node, so the cluster must make a new copy
-    // on another node by itself.
+    // Move the volume to the node that stores its copies. Volume and copies are then on the same node, so the cluster must automatically
+    // make a new copy on another node.
     let keeper = volumes(&project)[0]["copies"][0]["node"].as_str().expect("a node id").to_owned();
     let began = Instant::now();
     project.ok(&["volume", "move", "data", &keeper, "--yes"]);

@@ -1,4 +1,4 @@
-//! Tests copies (backups) of a PostgreSQL volume while the database is under load. If the cluster pauses the service for the copy, every
+//! Tests copying (backing up) a PostgreSQL volume while the database is under load. If the cluster pauses the service for the copy, every
 //! copy must be consistent. Without the pause, at least one copy must be broken.
 
 use crate::{
@@ -36,7 +36,7 @@ const CHECK: &str = "cd /shared/copy && rm postmaster.pid && echo \"select count
     ((select sum(bbalance) from pgbench_branches))) as sound from pgbench_history\" | \
     setpriv --reuid=postgres --regid=postgres --clear-groups postgres --single -F -D /shared/copy postgres";
 
-/// Copies the volume and restores the copy. Returns the number of transfers in it, or what is wrong with it.
+/// Copies the volume and restores the copy. Returns the number of transfers in the copy, or the check's output if the check fails.
 fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, String> {
     let (name, copy) = (format!("copy{round}"), shared.join("copy"));
     project.ok(&["volume", "backup", "data"]);
@@ -53,7 +53,7 @@ fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, Strin
 #[test]
 fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let image =
-        Path::new(&env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS names the folder of `scripts/tools`")).join("images/postgres.tar");
+        Path::new(&env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS must name the folder of `scripts/tools`")).join("images/postgres.tar");
     let (project, folder) = (Project::new(), tempfile::tempdir().expect("a temporary folder"));
     let (shared, said) = (folder.path().join("shared"), folder.path().join("said"));
     fs::create_dir(&shared).expect("the disk works");
@@ -73,7 +73,7 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let (began, copies, mut transfers) = (Instant::now(), rounds(20), 0);
     for round in 0..copies {
         let found = try_copy(&project, &shared, round).unwrap_or_else(|why| panic!("copy {round} is broken: {why}"));
-        assert!(found > transfers, "the load has ended: copy {round} has {found} transfers");
+        assert!(found > transfers, "the load stopped too early: copy {round} has {found} transfers");
         transfers = found;
     }
     println!("{copies} copies of PostgreSQL in {:.1?}; the last one has {transfers} transfers", began.elapsed());

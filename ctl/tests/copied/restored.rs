@@ -69,7 +69,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     old.write("cluster.js", &script);
     old.ok(&["apply", "--yes"]);
     old.ok(&["service", "scale", "web", "2"]);
-    // These large values make the backup file big enough to have several encrypted chunks, and to be sent in several messages.
+    // These large values make the backup file big enough to span several encrypted chunks and several messages.
     let value = hex::encode(noise(30));
     ["a", "b"].iter().for_each(|key| drop(old.ok(&["kv", "set", key, &value])));
     old.ok(&["volume", "backup", "data"]);
@@ -85,7 +85,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     let id = opened_by_age(&path).state.cluster;
     assert!(said.contains(&format!("s3://copies/lab/{id}/cluster.age")), "{said}");
     wait_until(SOON, "the backup in the bucket", || storage.get(&format!("lab/{id}/cluster.age")).is_some(), || old.tell());
-    // Copy the volume again after the backup file was written. The restore must use this newer copy.
+    // Now that the backup file is written, copy the volume again. The restore must use this newer copy.
     fs::write(folder_of(&old, "data").join("photo"), "later").expect("the disk works");
     old.ok(&["volume", "backup", "data"]);
 

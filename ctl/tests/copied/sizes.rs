@@ -43,7 +43,7 @@ fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     assert_eq!(volumes(&project)[0]["size"], 32 << 20);
     assert!(project.ok(&["volume", "inspect", "data"]).contains("in 3 files"));
 
-    // Less data makes the rest of the test faster.
+    // Shrink the file, to speed up the rest of the test.
     project.ok(&["exec", "db", "/busybox", "truncate", "-s", "4096", "/data/photo"]);
     project.ok(&["volume", "backup", "data"]);
     project.ok(&["volume", "restore", "data", "--as", "plain"]);

@@ -12,7 +12,7 @@ pub const SOON: Duration = Duration::from_secs(60);
 const MACHINE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/cloud/machine");
 const EXAMPLE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../scripts/examples/hosts");
 
-/// The simulated machines and the project folder of one test. When this value is dropped, all machines end.
+/// The simulated machines and the project folder of one test. Dropping this value shuts all machines down.
 pub struct Lab {
     pub folder: tempfile::TempDir,
     pub project: Project,
@@ -164,7 +164,7 @@ impl Lab {
         let wanted: Vec<String> = (1..=count).map(|number| format!("{}:5080", self.address(number))).collect();
         assert_eq!(self.nodes("ready"), wanted, "{}", self.tell());
         let total = self.project.status().and_then(|s| s["nodes"].as_array().map(Vec::len));
-        assert_eq!(total, Some(count), "no other node: {}", self.tell());
+        assert_eq!(total, Some(count), "the cluster must have no other nodes: {}", self.tell());
     }
 }
 

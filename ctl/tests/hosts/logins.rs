@@ -31,7 +31,7 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     lab.are_nodes(1);
     ends(&lab, 1);
 
-    // Create a user `disco` by hand. Disco must not run the node as this user, log in as this user, or remove the user.
+    // Create a user `disco` by hand. Disco must leave this account alone: it must not run the node under it, log in to it, or remove it.
     lab.machine_ok(&["run", "m1", "useradd", "--create-home", "disco"]);
     write_one(1, "admin", Some(lab.host_key(1)));
     let words = lab.refused(&["bootstrap", "--yes"]);
@@ -50,7 +50,7 @@ fn disco_logs_in_with_the_keys_and_settings_of_ssh() {
     let words = lab.refused(&["bootstrap", "--yes"]);
     assert!(words.contains("is unknown; it has SHA256:"), "{words}");
 
-    // Put the host key into known_hosts, under a hashed name, and the user's key into an ssh-agent.
+    // Add the host key to known_hosts under a hashed name, and add the user's key to an ssh-agent.
     let ssh = lab.folder.path().join(".ssh");
     fs::create_dir(&ssh).expect("this test made the folder");
     fs::write(ssh.join("known_hosts"), format!("{} {}\n", lab.address(2), lab.host_key(2))).expect("this test made the folder");

@@ -67,7 +67,7 @@ fn a_backup_is_restored_only_onto_hosts_without_a_node() {
     with_line(lab.command(&["backup", file]), PASSPHRASE).expect("the cluster makes a backup");
     let restore = || with_line(lab.command(&["restore", file, "--yes"]), PASSPHRASE);
     fs::rename(&disco, &aside).expect("the folder exists");
-    let said = restore().expect_err("the host has a node of the old cluster");
+    let said = restore().expect_err("the restore must fail while the host has a node of the old cluster");
     assert!(said.contains("must not run twice"), "{said}");
     lab.ok(&["destroy", "--yes"]);
     fs::rename(&aside, &disco).expect("the folder exists");

@@ -45,7 +45,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     lab.start(2);
     let words = lab.refused(&["bootstrap", "--yes"]);
-    assert!(words.contains("has another host key than expected") && words.contains("hint:"), "{words}");
+    assert!(words.contains("has an unexpected host key") && words.contains("hint:"), "{words}");
     lab.is_clean(2);
     lab.write_scripts();
     lab.ok(&["bootstrap", "--yes"]);
@@ -87,7 +87,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["bootstrap", "--yes"]);
     lab.are_nodes(3);
 
-    // If another project lists one of these machines too, `disco` must not change the machine.
+    // Let a second project list the same machines. `disco` must not change them when it runs in that project.
     let other = Project::new();
     for name in ["client.js", "cluster.js", "hosts.js"] {
         other.write(name, &fs::read_to_string(lab.project.path().join(name)).expect("the file exists"));
@@ -115,7 +115,7 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.ok(&["kv", "set", "kept", "yes"]);
 
     // Wipe the first machine, turn the others off, and delete this folder's certificate. Now `disco bootstrap` cannot tell that the cluster
-    // exists. It must fail and not create a second cluster.
+    // exists. It must fail rather than create a second cluster.
     lab.machine_ok(&["remove", "m1"]);
     lab.start(1);
     lab.write_scripts();
@@ -126,7 +126,7 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     assert!(words.contains("cannot find out whether this cluster runs already") && words.contains("hint:"), "{words}");
     lab.is_clean(1);
     (2..=3).for_each(|number| lab.start(number));
-    // Until the cluster has noticed that its first node is gone, it seems healthy and `disco bootstrap` has nothing to do.
+    // Until the cluster notices that its first node is gone, it seems healthy and `disco bootstrap` does nothing. So keep retrying.
     let is_installed = || lab.machine(&["run", "m1", "systemctl", "is-active", "disco"]).stdout == b"active\n";
     wait_until(
         SOON,
@@ -138,7 +138,7 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.are_nodes(3);
     assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n", "the cluster must be the same");
 
-    // Simulate a machine that is gone for good. `disco scale` must remove its node and report that it cannot log in. A second `disco scale`
+    // Simulate a machine that is gone for good. `disco scale` must remove its node and report the failed login. A second `disco scale`
     // must not wait for the machine either.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());

@@ -116,7 +116,7 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
         wait_until(SOON, &format!("`{text}` on the page"), || shown(text), || browser.eval("document.body.innerText").to_string());
     }
     assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "log lines must not be interpreted as HTML");
-    assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "one link");
+    assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "the map must show one link");
     for (width, scheme, back) in
         [(1360, "light", "rgb(245, 245, 248)"), (1360, "dark", "rgb(19, 19, 26)"), (390, "dark", "rgb(19, 19, 26)")]
     {
@@ -129,6 +129,6 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     }
     // The page's URL contains a random part, which other programs on this machine do not know. A request without that part must fail.
     let other = url.rsplit_once("/").and_then(|(url, _)| url.rsplit_once('/')).expect("the URL has a path").0;
-    let refused = ureq::get(format!("{other}/state")).call().expect_err("the address lacks its random part");
+    let refused = ureq::get(format!("{other}/state")).call().expect_err("a URL without the random part must be refused");
     assert!(matches!(refused, ureq::Error::StatusCode(404)), "{refused}");
 }

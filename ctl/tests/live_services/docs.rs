@@ -27,13 +27,13 @@ fn examples() -> Vec<(String, String)> {
 #[test]
 fn every_example_of_the_page_works() {
     let examples = examples();
-    assert!(examples.len() >= 8, "the page has examples: {}", examples.len());
+    assert!(examples.len() >= 8, "the page has only {} examples", examples.len());
     let project = Project::new();
     project.write("cluster.js", INIT);
     let client = examples.iter().find(|(name, _)| name == "client.js").expect("the page has an example of client.js");
     project.write(&client.0, &client.1);
     project.ok(&["bootstrap", "--yes"]);
-    // Set the secret that an example names. Without it, the service would wait, and `disco apply` would fail.
+    // Set the secret that one of the examples uses. Without it, the service would wait, and `disco apply` would fail.
     let mut set = project.command(&["secret", "set", "db"]).stdin(Stdio::piped()).spawn().expect("disco starts");
     set.stdin.take().expect("the stream is a pipe").write_all(b"hunter2\n").expect("the process reads its input");
     assert!(set.wait().expect("the program ends").success());

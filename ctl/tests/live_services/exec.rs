@@ -53,7 +53,7 @@ fn a_port_of_a_private_service_is_reachable_on_this_machine() {
         stream
     };
     let mut open: Vec<TcpStream> = (0..5).map(connect).collect();
-    // All connections are open at the same time, and the last one is served first.
+    // All connections are now open at the same time. Use them in reverse order, newest first.
     while let Some(mut stream) = open.pop() {
         let sent = format!("connection {}\n", open.len()).repeat(10_000);
         let mut writer = stream.try_clone().expect("there are enough file descriptors");

@@ -1,4 +1,4 @@
-//! Tests `disco metrics --health` on a real cluster. The client is curl, so it shares no code with the server.
+//! Tests `disco metrics --health` on a real cluster. The test uses curl as the client, so that client and server share no code.
 
 use crate::common::{Project, wait_until};
 use std::{
@@ -11,7 +11,7 @@ const SERVING: Option<u8> = Some(1);
 const NOT_SERVING: Option<u8> = Some(2);
 const SERVICE_UNKNOWN: Option<u8> = Some(3);
 
-/// A process that ends with the test.
+/// A process that is killed when this value is dropped.
 struct Process(Child);
 
 impl Drop for Process {

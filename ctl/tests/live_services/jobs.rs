@@ -1,4 +1,4 @@
-//! Tests services whose programs end: jobs, and services with a schedule.
+//! Tests services whose programs run to completion: jobs, and services with a schedule.
 
 use crate::common::{DISCO, Project, kill, text, wait_until};
 use serde_json::Value;
@@ -65,7 +65,7 @@ fn a_job_runs_once_and_a_run_of_a_schedule_can_be_begun_by_hand() {
     kill(pid);
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "the status after the restart", is_done, || project.tell());
-    assert_eq!(count(), 1, "neither a repeated apply nor a node restart may run the job again");
+    assert_eq!(count(), 1, "the job must not run again after a repeated apply or a node restart");
 
     let backup = "cluster.service('backup', { command: ['sh', '-c', 'echo saving; exit $(cat code)'], cwd: FOLDER, schedule: { cron: '0 3 1 1 *', zone: 'Europe/Berlin' } })";
     declare(&project, &format!("{job}; {}", backup.replace("FOLDER", &format!("'{}'", project.path().display()))));

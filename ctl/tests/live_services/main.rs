@@ -89,7 +89,7 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
             assert_eq!(project.task_pids("hello"), before, "tasks must continue while their daemon is down");
             println!(
                 "kill {name} of {} daemon: the same three tasks answer {took:.2?} after the daemon is ready again",
-                if leads { "the leader's" } else { "an" }
+                if leads { "the leader's" } else { "another node's" }
             );
         }
     }
@@ -117,8 +117,8 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     down(&project);
 }
 
-/// The cluster marks an unresponsive node as lost after 5 s, and starts replacements for its tasks on other nodes 5 s later. When the node
-/// comes back, it stops its old tasks.
+/// The cluster marks an unresponsive node as lost after 5 s. After another 5 s, other nodes start replacements for that node's tasks. When
+/// the lost node comes back, it stops its old tasks.
 #[test]
 fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     let project = up();
@@ -133,14 +133,14 @@ fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     };
     wait_until(Duration::from_secs(12), "three tasks that answer on the other two nodes", elsewhere, || project.tell());
     println!("a node fell silent: three answer on the other two after {:.2?}", began.elapsed());
-    assert!(is_running(moved.pid), "the cluster cannot stop a task on a silent node");
+    assert!(is_running(moved.pid), "the task must still run, because the cluster cannot reach its node");
     signal(agent, "-CONT");
     wait_until(SOON, "the returned node to stop the task that was moved", || !is_running(moved.pid), || project.tell());
     project.wait_for_tasks("hello", 3, SOON);
     down(&project);
 }
 
-/// Repeatedly counts how many copies answer, and keeps the smallest number.
+/// Repeatedly counts how many copies answer, and records the lowest count.
 struct Monitor {
     stop: Arc<AtomicBool>,
     fewest: Arc<AtomicUsize>,
@@ -192,7 +192,7 @@ fn answering_now(project: &Project) -> usize {
 fn with_greeting(word: &str) -> String {
     let script = include_str!("../../../scripts/examples/local/cluster.js");
     let changed = script.replace("GREETING: \"hello\"", &format!("GREETING: \"{word}\""));
-    assert_ne!(script, changed, "the example sets GREETING");
+    assert_ne!(script, changed, "the example must set GREETING");
     changed
 }
 

@@ -12,7 +12,7 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(60);
 
-/// Receives notices, and answers the first one with an error.
+/// A web server that receives notices, and answers the first one with an error.
 #[derive(Clone)]
 struct Receiver {
     url: String,
@@ -78,7 +78,7 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
     let first = receiver.received().remove(0);
     assert_eq!(first["cluster"], "example");
     assert_eq!(first["text"], first["content"]);
-    assert!(!project.tell().contains("secret"), "no output may show the URL");
+    assert!(!project.tell().contains("secret"), "the notification URL must not appear in any output");
 
     let kill_leader = || {
         let leader = project.leader_instance().expect("the cluster has a leader");

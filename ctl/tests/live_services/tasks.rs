@@ -38,7 +38,7 @@ impl Task {
 }
 
 impl Project {
-    /// A service's tasks, without those that are ending or have ended.
+    /// A service's tasks, excluding those that are stopping or have ended.
     pub fn tasks(&self, service: &str) -> Vec<Task> {
         let status = self.status().unwrap_or_default();
         let services = status["services"].as_array().cloned().unwrap_or_default();

@@ -11,7 +11,7 @@ use std::{
 };
 
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// Variables that the developer's shell may have, but that must not reach the test.
+/// Environment variables that may be set in the developer's shell, but must not leak into the test.
 const FOREIGN: [&str; 4] = ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "SSH_AUTH_SOCK"];
 
 pub struct Cloud(Running);
@@ -66,7 +66,7 @@ impl Cloud {
     /// Kills discod on an instance; its service manager starts it again.
     pub fn kill_daemon(&self, instance: &str) {
         const KILL: &str = r#"for p in /proc/[0-9]*; do [ "$(readlink $p/exe)" != /usr/local/bin/discod ] || { kill -9 ${p#/proc/} && echo killed; }; done"#;
-        assert!(self.prints(instance, KILL).starts_with("killed"), "discod runs on {instance}");
+        assert!(self.prints(instance, KILL).starts_with("killed"), "discod was not running on {instance}");
     }
 }
 
@@ -78,7 +78,7 @@ pub fn for_arm64() -> Vec<u8> {
     header
 }
 
-/// A project folder with an example and its own SSH key.
+/// A project folder with example scripts and its own SSH key.
 pub struct Project<'a> {
     cloud: &'a Cloud,
     folder: tempfile::TempDir,

@@ -17,7 +17,7 @@ fn a_leader_that_dies_during_a_launch_causes_no_additional_machine() {
     // key) prevents the next leader from launching a duplicate.
     cloud.order("POST", "/settings", r#"{"lag": 5}"#);
     let rounds: usize = std::env::var("DISCO_ROUNDS").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
-    // Count the launches of all rounds together: a leader may repeat the launch of one round when the next round has already begun.
+    // Count the launches across all rounds, because a leader may retry one round's launch after the next round has begun.
     cloud.order("DELETE", "/log", "");
     let asked = || {
         let seen = cloud.seen("RunInstances");

@@ -10,7 +10,7 @@ use std::{
 
 #[test]
 fn a_leader_that_launches_three_machines_stays_within_its_budget() {
-    let bin = PathBuf::from(std::env::var_os("DISCO_BIN").expect("DISCO_BIN is the folder of the release build"));
+    let bin = PathBuf::from(std::env::var_os("DISCO_BIN").expect("DISCO_BIN must name the folder of the release build"));
     let cloud = Cloud::start();
     let project = Project::new(&cloud).with(&fs::canonicalize(bin.join("disco")).expect("the program exists"));
     project.write("client.js", &project.read("client.js").replace("scale(3)", "scale(1)"));
@@ -36,8 +36,8 @@ fn mega(bytes: u64) -> f64 {
     bytes as f64 / 1e6
 }
 
-/// Returns the process id of the daemon on the cluster's only machine. The function compares the whole command line, so it does not find
-/// the daemon's script executor, which runs the same program.
+/// Returns the process id of the daemon on the cluster's only machine. The function compares the whole command line, to tell the daemon
+/// apart from its script executor, which runs the same program.
 fn daemon() -> u32 {
     let installed = |pid: &u32| {
         let words = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();

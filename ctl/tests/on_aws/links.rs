@@ -10,8 +10,8 @@ use crate::{
 };
 use std::fs;
 
-/// Creates the folder `/etc/theirs`, owned by root. The file in it has the same name as the executable that a node keeps in its `artifacts`
-/// folder.
+/// Creates the folder `/etc/theirs`, owned by root, with one file in it. That file has the same name as the executable that a node keeps in
+/// its `artifacts` folder.
 const VICTIM: &str = "digest=$(ls /var/lib/disco/artifacts); mkdir -p /etc/theirs; echo secret >/etc/theirs/$digest; chmod 700 /etc/theirs; \
     chmod 600 /etc/theirs/$digest";
 /// Prints the owner and mode of `/etc/theirs` and of its file, the file's digest, and the number of files.
@@ -19,7 +19,7 @@ const LOOK: &str = "cd /etc/theirs && stat -c '%U:%G %a' . * && sha256sum <$(ls 
 
 const FOLDER: &str = "as_node 'rm -rf artifacts; ln -s /etc/theirs artifacts'";
 const FILE: &str = "as_node 'rm -rf artifacts; mkdir artifacts'; as_node \"ln -s /etc/theirs/$digest artifacts/$digest\"";
-/// This link is made by root, because most kernels let users make hard links only to their own files (`fs.protected_hardlinks`).
+/// The test makes this link as root, because most kernels let users hard-link only their own files (`fs.protected_hardlinks`).
 const HARD_LINK: &str = "as_node 'rm -rf artifacts; mkdir artifacts'; ln /etc/theirs/$digest /var/lib/disco/artifacts/$digest";
 const COMES_AND_GOES: &str = "as_node 'while [ ! -e over ]; do rm -rf artifacts; mkdir artifacts; rm -rf artifacts; \
     ln -s /etc/theirs artifacts; done' >/dev/null 2>&1 </dev/null &";

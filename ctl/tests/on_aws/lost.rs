@@ -19,12 +19,12 @@ fn the_owner_of_the_account_takes_the_cluster_over() {
     assert!(!project.disco_folder().exists(), "the user must still be able to choose another name");
 
     // `disco` checks the machine's identity: it sends a secret challenge through EC2 Instance Connect, and the machine must return it. Here
-    // the proxy drops the challenge. So the machine cannot answer, just like an attacker at the machine's address.
+    // the proxy drops the challenge. The machine therefore cannot return it, and looks just like an attacker at the machine's address.
     cloud.order("POST", "/faults", r#"{"action": "SendSSHPublicKey", "kind": "pretend"}"#);
     let said = project.refused(&["bootstrap", "--yes", "--take-over", &id]);
     assert!(said.contains("cannot prove that it is this instance"), "{said}");
     assert!(!project.ssh_is_open_to_all() && !project.disco_folder().join("admin.crt").exists());
-    assert!(project.refused(&["destroy", "--yes"]).contains("ends no machine"));
+    assert!(project.refused(&["destroy", "--yes"]).contains("will not terminate any machines"));
     project.ok(&["bootstrap", "--yes"]);
     assert_eq!((project.ready(), cloud.instances().len()), (1, 1), "a takeover must launch nothing, although client.js wants three nodes");
 

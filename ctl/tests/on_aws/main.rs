@@ -1,5 +1,5 @@
-//! Tests clusters in the test cloud, from an empty account to a healthy cluster and back. Each running instance is a simulated machine,
-//! which has an sshd and runs the instance's user-data script. Needs root.
+//! Tests the whole life cycle of a cluster in the test cloud, from an empty account to a healthy cluster and back. Each running instance is
+//! a simulated machine, which has an sshd and runs the instance's user-data script. Needs root.
 
 #[path = "../common/bucket.rs"]
 mod bucket;
@@ -39,7 +39,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let again = project.ok(&["bootstrap", "--yes"]);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "{again}");
 
-    // Every node stores a `discod` executable for the other CPU architecture, whether `disco` or the leader launched its machine.
+    // Every node stores a `discod` executable for the other CPU architecture, no matter whether `disco` or the leader launched its machine.
     let kept = "sha256sum /var/lib/disco/artifacts/*";
     for instance in project.instances() {
         let listed = cloud.prints(&instance.id, kept);
@@ -64,7 +64,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("all three are back", SOON, || project.ready_managers() == 3);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "the instances must be repaired, not replaced");
 
-    // Draining the node that has the public address moves the address too. When the drain has ended, the address stays where it is.
+    // Draining the node that has the public address moves the address too. Turning the drain off must not move the address back.
     let drained = holder().expect("a machine has the address");
     let nodes = project.status().expect("the cluster answers")["nodes"].as_array().cloned().unwrap_or_default();
     let name = nodes.iter().find(|node| node["instance"] == drained).and_then(|node| node["name"].as_str()).expect("the machine is a node");
@@ -72,7 +72,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != drained));
     let before = holder();
     project.ok(&["node", "drain", "--off", name]);
-    // An election does not move the address. Each new leader asks EC2 where the address is.
+    // An election must not move the address either: a new leader asks EC2 which machine has it.
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&project.leader().expect("the status could be read"));
     project.until("a new leader asks EC2", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
@@ -174,12 +174,12 @@ fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
     for round in 0..rounds {
         let project = Project::new(&cloud);
         let began = Instant::now();
-        // Across the rounds, spread the kills over the whole bootstrap, in mixed order.
+        // Vary the moment of the kill from round to round, in shuffled order, so that the kills cover the whole bootstrap.
         let moment = longest.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
         let mut first = project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
         let admin_certificate = project.disco_folder().join("admin.crt");
-        // The first round kills the command when the cluster is healthy, but port 22 is still open for the installation. The second
-        // bootstrap then installs nothing, but must close the port.
+        // The first round kills the command at a point where the cluster is already healthy but port 22 is still open for the installation.
+        // The second bootstrap then installs nothing, but must close the port.
         while if round == 0 { !admin_certificate.exists() } else { began.elapsed() < moment } {
             assert!(began.elapsed() < SOON, "`disco bootstrap` did not reach this step");
             std::thread::park_timeout(Duration::from_millis(1));

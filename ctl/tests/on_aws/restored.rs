@@ -1,4 +1,4 @@
-//! Tests the restore of a cluster that has lost all its machines and its project folder. Only the backups in its S3 bucket are left.
+//! Tests restoring a cluster that has lost all its machines and its project folder. Only the backups in its S3 bucket are left.
 
 use crate::{
     SOON,
@@ -44,7 +44,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     fs::write(project.disco_folder().with_file_name("cluster.age"), storage.get(&key).expect("it stays")).expect("the disk works");
 
     let restore = ["restore", "cluster.age", "--yes"];
-    let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the old cluster still has a machine");
+    let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the restore must fail while the old cluster has a machine");
     assert!(said.contains("must not run twice") && !project.disco_folder().exists(), "{said}");
     // The test cloud terminates a machine only some time after the request. Meanwhile, the machine's node could launch a replacement. So
     // stop the daemon first.

@@ -1,6 +1,6 @@
 //! Tests the example `site` as its visitors see it: by name, by HTTPS, and from another network.
 //!
-//! The test cloud and pebble, the certificate authority, run in their own network namespace, where ports 80 and 443 are free. The visitor
+//! The test cloud and the certificate authority (Pebble) run in their own network namespace, where ports 80 and 443 are free. The visitor
 //! runs in a second network namespace, and a veth pair (a virtual cable) connects the two. The function `road` stands in for the internet:
 //! it forwards the visitor's connections to the cluster's public address.
 
@@ -28,8 +28,8 @@ fn sh(script: &str, arguments: &[&str]) {
     assert!(done.expect("there is a shell").success(), "{script} {arguments:?}");
 }
 
-/// Returns whether this process runs in the cloud's network namespace. If not, first reruns the test in a child process inside a new
-/// namespace, and panics if it fails there.
+/// Returns whether this process runs in the cloud's network namespace. If it does not, the function reruns the test in a child process
+/// inside a new namespace before returning, and panics if that run fails.
 fn inside() -> bool {
     if std::env::var_os(INSIDE).is_some() {
         return true;
@@ -43,7 +43,7 @@ fn inside() -> bool {
     command.args(["--net", "--mount", "--kill-child", "sh", "-ec", "ip link set lo up; mount --bind \"$0\" /etc/hosts; exec \"$@\""]);
     command.arg(&hosts).arg(std::env::current_exe().expect("Linux knows the path of this program")).args([TEST, "--exact", "--nocapture"]);
     let status = command.env(INSIDE, "1").status().expect("this test needs the program `unshare`");
-    assert!(status.success(), "{TEST} failed in its network: {status}");
+    assert!(status.success(), "{TEST} failed in its network namespace: {status}");
     false
 }
 
@@ -118,8 +118,8 @@ fn the_example_site_shows_its_page_by_https_after_a_bootstrap() {
     }
     let issuer = project.disco_folder().join("issuer.pem");
     project.until("pebble answers", SOON, || pebble.issuer().is_some_and(|root| fs::write(&issuer, root).is_ok()));
-    // Request the page directly by HTTPS, and do not test the redirect from HTTP. All machines listen on 127.0.0.1, so the node that got
-    // port 80 may not have got port 443, and would redirect to a different port.
+    // Request the page directly by HTTPS, and do not test the redirect from HTTP. All machines listen on 127.0.0.1, so ports 80 and 443 can
+    // end up on different nodes. The node on port 80 would then redirect to a port other than 443.
     let mut seen = String::new();
     project.until("the page appears by HTTPS", SOON, || {
         seen = visitor.browse(&issuer, &format!("https://{NAME}/"));

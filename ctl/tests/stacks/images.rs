@@ -51,7 +51,7 @@ impl Blob {
 
 /// Builds all stand-in images and pushes them to the cluster.
 pub fn push(project: &Project) {
-    let tools = env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS is the folder in which `scripts/tools stacks` has made an image");
+    let tools = env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS must name the folder in which `scripts/tools stacks` built its image");
     let programs = PathBuf::from(tools).join("images/stacks.tar");
     project.ok(&["image", "push", "stacks", &programs.display().to_string()]);
 
@@ -81,7 +81,7 @@ pub fn push(project: &Project) {
         }
         let archive = folder.path().join("image.tar");
         pack(&image, &archive);
-        // The cluster has the layer with the programs already, so the archive does not need to contain that layer.
+        // The cluster already has the base layer, which contains the programs, so the archive can omit that layer.
         project.ok(&["image", "push", name, &archive.display().to_string()]);
     }
 }
@@ -90,7 +90,7 @@ fn fill(root: &Path) {
     let expected = "this test made the folder, and runs as root";
     fs::create_dir_all(root.join("usr/local/bin")).expect(expected);
     let copied = Command::new("cp").arg("-r").arg(Path::new(FOLDER).join("stand-in")).arg(root).status();
-    assert!(copied.is_ok_and(|status| status.success()), "cp copies the scripts");
+    assert!(copied.is_ok_and(|status| status.success()), "cp failed to copy the scripts");
     for (target, link) in LINKS {
         symlink(target, root.join(link)).expect(expected);
     }
@@ -103,7 +103,7 @@ fn fill(root: &Path) {
 
 fn pack(folder: &Path, to: &Path) {
     let packed = Command::new("tar").args(["--numeric-owner", "-cf"]).arg(to).arg("-C").arg(folder).arg(".").status();
-    assert!(packed.is_ok_and(|status| status.success()), "tar packs {}", folder.display());
+    assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", folder.display());
 }
 
 /// The only layer of an archive in the `docker save` format.

@@ -138,8 +138,8 @@ impl Stacks {
         self.project.task_pids(service).into_values().collect()
     }
 
-    /// Checks that no task of these services had to start twice. Each of their programs exits if a service that it needs does not answer
-    /// the first call. So a restart would mean that the task was started too early.
+    /// Checks that no task of these services had to start twice. Each of these tasks exits if its first call to a service that it depends
+    /// on gets no answer. So a restart would mean that the task was started too early.
     fn started_once(&self, services: &[&str]) {
         let status = self.project.status().expect("the cluster answers");
         let events = status["events"].as_array().expect("a list");
@@ -169,7 +169,7 @@ export function configure(cluster) {{
 
 fn copy(project: &Project, name: &str) {
     let copied = Command::new("cp").arg("-r").arg(Path::new(FOLDER).join(name)).arg(project.path()).status();
-    assert!(copied.is_ok_and(|status| status.success()), "cp copies {name}");
+    assert!(copied.is_ok_and(|status| status.success()), "cp failed to copy {name}");
 }
 
 #[test]
@@ -180,7 +180,7 @@ fn nine_stacks_run_together_as_their_files_promise() {
     note("images are in the cluster");
     let refused = text(&stacks.project.disco(&["apply", "--yes"]).stderr);
     assert!(refused.contains("the variable FLOWS_KEY is required: set FLOWS_KEY to a long random text"), "{refused}");
-    assert!(stacks.project.status().is_some_and(|status| status["services"] == serde_json::json!([])), "no service may be started");
+    assert!(stacks.project.status().is_some_and(|status| status["services"] == serde_json::json!([])), "services must not start");
     stacks.project.write(".env", "FLOWS_KEY=a-long-random-text\n");
     let warnings = text(&stacks.project.disco(&["plan"]).stderr);
     assert!(warnings.lines().any(|line| line.starts_with("warning: media.yaml") && line.contains("MEDIA_URL")), "{warnings}");

@@ -57,14 +57,14 @@ fn answer(question: &[u8]) -> Vec<u8> {
     let is_known = question.ends_with(&[0, 1, 0, 1]);
     let mut message = [&question[..2], &[0x81, 0x80, 0, 1, 0, is_known.into(), 0, 0, 0, 0], &question[12..]].concat();
     if is_known {
-        // The name is that of the question, type and class are those of an IPv4 address, and the answer is valid for 60 s.
+        // The record's header: a pointer to the name in the question, type A, class IN, a lifetime of 60 s, and 4 bytes of data.
         message.extend([0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 60, 0, 4]);
         message.extend(ELSEWHERE);
     }
     message
 }
 
-/// A request for the IPv4 address of a name (RFC 1035, section 4).
+/// Builds a DNS query for the IPv4 address of a name (RFC 1035, section 4).
 fn question(name: &str) -> Vec<u8> {
     // The header: query id, flags (recursion is desired), one question, no answers.
     let mut message = vec![0, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];

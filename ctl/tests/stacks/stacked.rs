@@ -1,4 +1,4 @@
-//! Checks the stacks (Compose files) with several interdependent services.
+//! Checks the stacks (Compose files) that have several interdependent services.
 
 use crate::{
     SOON, Stacks,
@@ -79,7 +79,7 @@ pub fn files_are_shared(stacks: &Stacks) {
         "the cache has no volume, so a restart must empty it"
     );
     let volumes = stacks.project.ok(&["volume", "ls"]);
-    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume may bind the cache to a node: {volumes}");
+    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "the cache must not be tied to a node: {volumes}");
     // Check that the cluster uses the `stop_grace_period` of `db`: change the value in the file, and `disco plan` must show the old and new
     // timeouts.
     let file = stacks.project.path().join("files.yaml");
@@ -91,7 +91,7 @@ pub fn files_are_shared(stacks: &Stacks) {
         "{plan}"
     );
     stacks.project.write("files.yaml", &text);
-    // The proxy is in the network `front`. The only service of this stack in that network is `cloud`.
+    // The proxy is in the network `front`. Of this stack's services, only `cloud` is in that network.
     assert!(stacks.output("gateway-proxy", ". /stand-in/http.sh; get cloud:80 /").contains("files of admin"));
     stacks.fails("gateway-proxy", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
 }

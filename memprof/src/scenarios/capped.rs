@@ -1,5 +1,5 @@
 //! Runs one node in a control group with a memory limit of 16 MB. The node gets a memory-hungry script, and more connections than it can
-//! serve. It must refuse some connections and survive.
+//! serve. The node must refuse some connections and survive.
 //!
 //! This scenario makes a control group, so it needs cgroup v2 and the right to create groups, as in the virtual machine of
 //! `scripts/footprint`.
@@ -20,11 +20,11 @@ pub(super) const PHASE: &str = "node-capped-at-16-mb";
 const CAP_BYTES: u64 = 16_000_000;
 const TOP: &str = "/sys/fs/cgroup";
 /// A node accepts only sixteen connections while memory is short, so 64 are too many. The scenario does not check the rate of the requests,
-/// because an emulated machine may be too slow for it.
+/// because an emulated machine may be too slow to reach it.
 const PLAN: Plan = Plan { connections: 64, requests_per_second: 200, one_write_in: 4, value_bytes: 64, seconds: 20 };
 
-/// How many of the plan's 4,000 requests the node must answer. To reach this number, the node has to accept more connections again as soon
-/// as memory is free. With a limit of 15 MB instead of 16 MB, the node answers too few requests.
+/// The node must answer at least this many of the plan's 4,000 requests. To reach this number, the node has to raise its connection limit
+/// again as soon as memory is free. With a limit of 15 MB instead of 16 MB, the node answers too few requests.
 const ANSWERED_MIN: u64 = 1_800;
 
 /// A script that never ends and keeps allocating memory: it would use far more than the limit allows.
@@ -110,7 +110,7 @@ impl Group {
         self.write("memory.max", &CAP_BYTES.to_string())
     }
 
-    /// A sentence with the kernel's counters: how often the group reached its limit, and how many of its processes were killed as a result.
+    /// Formats the kernel's counters as text: how often the group reached its limit, and how many of its processes were killed as a result.
     fn counters(&self) -> Result<String, ScenarioError> {
         let path = self.0.join("memory.events");
         let events = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;

@@ -1,4 +1,5 @@
-//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and restore it. Measures it again afterwards.
+//! Measures the nodes' memory while they make a copy (backup) of a volume, verify the copy and restore it. Measures the memory again
+//! afterwards.
 //!
 //! The volume is on the leader's node. That is the worst case, because all data passes through the leader too.
 
@@ -25,8 +26,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     cluster.disco(&["volume", "import", "data", "./data", "--node", &leader.id])?;
     at_rest(&cluster)?;
     let (copied, seen) = watch::during(&cluster.dir(), || {
-        // Make two copies, because they need memory for different things. The node verifies the first copy by reading it back. For the
-        // second copy, it loads the index of the first.
+        // Make two copies, because the first and the second use memory in different ways. The node verifies the first copy by reading it
+        // back. For the second copy, it loads the index of the first.
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "backup", "data"])?;
         cluster.disco(&["volume", "restore", "data", "--as", "restored"])

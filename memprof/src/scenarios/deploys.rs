@@ -12,11 +12,11 @@ use std::{
 pub(super) const PHASE: &str = "deploys";
 
 const COPIES: usize = 3;
-/// Number of deploys in CI. It is enough to see leaks of kilobytes.
+/// Number of deploys in CI. This many are enough to reveal a leak of a few kilobytes.
 const DEPLOYS_IN_CI: usize = 100;
-/// After this many deploys, all bounded lists in the cluster's state (events, stored answers, the log) are full and stop growing. So the
-/// first measurement is taken then. A shorter run takes it after a third of its deploys. The lists are then still growing, but by much less
-/// than the budget for growth.
+/// After this many deploys, all bounded lists in the cluster's state (events, stored answers, the log) are full and stop growing. The first
+/// measurement is taken at that point, or in a shorter run after a third of the deploys. In a shorter run the lists are still growing, but
+/// by much less than the budget for growth.
 const FULL_AFTER: usize = 260;
 /// Memory rises and falls, because the Raft log grows until the node compacts it. So each measurement takes two values, this many deploys
 /// apart, and uses the lower one.
@@ -46,7 +46,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let samplers: Vec<Sampler> = nodes.iter().map(|(_, pid)| Sampler::start(*pid)).collect();
     let left = lower(until(cycles)?, until(cycles + DEPLOYS_BETWEEN)?);
     let took = began.elapsed();
-    let status = cluster.wait_for("the last version alone", |status| {
+    let status = cluster.wait_for("the tasks of earlier versions to end", |status| {
         let running = status.services.iter().flat_map(|s| &s.tasks).count();
         status.has_three_ready_managers() && running == COPIES
     })?;
@@ -56,7 +56,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     for (((who, _), sampler), (first, last)) in nodes.into_iter().zip(samplers).zip(first.into_iter().zip(left)) {
         let mut measured = with_rest(&sampler.finish());
         measured.growth = last.saturating_sub(first);
-        let note = format!("{deployed} deploys in {:.0} s; growth from the {mark}th on", took.as_secs_f64());
+        let note = format!("{deployed} deploys in {:.0} s; growth measured from deploy {mark}", took.as_secs_f64());
         outcomes.push(Outcome { phase: PHASE, who, measured, note });
     }
     Ok(outcomes)
@@ -75,7 +75,7 @@ export function configure(cluster) {{
     )
 }
 
-/// Only tasks of the last version may run, and a node may keep only a limited number of files.
+/// Checks that only tasks of the last version are running, and that no node has more than `FILES_MAX` files.
 fn check_no_leftovers(cluster: &Cluster, tasks: &[u32]) -> Result<(), ScenarioError> {
     let stray: Vec<u32> = cluster.task_processes().into_iter().filter(|pid| !tasks.contains(pid)).collect();
     if !stray.is_empty() {

@@ -22,7 +22,7 @@ export async function bootstrap(cluster) {
 }
 "#;
 
-/// How long `disco` may take to start its executor.
+/// The time limit for `disco` to start its executor.
 const APPEARS: Duration = Duration::from_secs(100);
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {

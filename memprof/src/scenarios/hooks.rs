@@ -8,10 +8,10 @@ pub(super) const PHASE: &str = "repeated-hooks";
 
 /// How many functions are called for each change of the key.
 const AT_ONCE: usize = 50;
-/// The number of warm-up calls before the first measurement. After them, caches and free lists are full.
-/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's state remembers. 260 clients were
-/// enough to fill that list in earlier releases, before log commands of kind 6 (limits.rs, CLIENTS_MAX_BEFORE). Now the list holds up to
-/// 2048 clients, so it still grows after the warm-up.
+/// The number of warm-up calls before the first measurement. After these calls, caches and free lists are full.
+/// The warm-up takes 260 runs of `disco kv set`. Each run is a separate client, which the cluster's state remembers. In earlier releases,
+/// before log commands of kind 6, 260 clients were enough to fill the list of remembered clients (limits.rs, CLIENTS_MAX_BEFORE). Now the
+/// list holds up to 2048 clients, so it still grows after the warm-up.
 const WARM_CALLS: usize = 13_000;
 const CALLS_IN_CI: usize = 2_000;
 
@@ -63,6 +63,6 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     }
     let calls = rounds * AT_ONCE;
     let note =
-        format!("{calls} calls in {:.1} s; growth over {} from call {} on, twice", took.as_secs_f64(), each * AT_ONCE, mark * AT_ONCE);
+        format!("{calls} calls in {:.1} s; growth over 2 batches of {} after call {}", took.as_secs_f64(), each * AT_ONCE, mark * AT_ONCE);
     Ok(vec![Outcome { phase: PHASE, who, measured, note }])
 }

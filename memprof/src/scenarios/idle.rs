@@ -1,4 +1,5 @@
-//! Measures the start of three nodes, and then an idle follower and an idle leader. Most of the time, a node is idle.
+//! Measures the start of three nodes, and then an idle follower and an idle leader. The idle state matters because nodes spend most of
+//! their time in it.
 
 use super::{Outcome, ScenarioError, at_rest, each_node};
 use crate::{

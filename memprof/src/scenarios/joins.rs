@@ -1,4 +1,4 @@
-//! Lets nodes join and leave the cluster repeatedly. The memory of the nodes that stay must not grow.
+//! Repeatedly adds a node to the cluster and removes it again. The memory of the nodes that stay must not grow.
 
 use super::{Outcome, ScenarioError, growth, lowest, repeated, with_rest};
 use crate::{Sampler, cluster::Cluster};
@@ -17,15 +17,15 @@ const JOINS_IN_CI: usize = 7;
 const LAUNCHES_RESERVE: usize = 7;
 /// The maximum number of joins. The option `max_launches_per_hour` can be at most 1000.
 const JOINS_MAX: usize = 1000 - LAUNCHES_RESERVE;
-/// A node returns unused memory to the kernel 10 s after its last request, and otherwise once a minute. So this time is the sum of both,
-/// plus a margin.
+/// A node returns unused memory to the kernel 10 s after its last request, and otherwise once a minute. This constant is the sum of both
+/// intervals, plus a margin.
 const SETTLE: Duration = Duration::from_secs(75);
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let cluster = Cluster::bootstrap(bin_dir)?;
     let cycles = repeated("DISCO_JOINS", JOINS_IN_CI).clamp(2, JOINS_MAX);
     if cycles > JOINS_IN_CI {
-        // The default limit on launches would stop this scenario.
+        // Raise the limit on launches, because the default would stop this scenario.
         cluster.configure(&format!("max_launches_per_hour: {}", cycles + LAUNCHES_RESERVE))?;
     }
     // The cluster remembers a limited number of former nodes. In a long run, the warm-up fills that list before the first measurement, so
@@ -34,8 +34,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let mut took = join_and_leave(&cluster, warm_up)?;
     let mut measurements = vec![measure_at_rest(&cluster)?];
     let samplers: Vec<(String, Sampler)> = cluster.processes().into_iter().map(|(who, pid)| (who, Sampler::start(pid))).collect();
-    // A short run has two measurements, and the growth between them is compared with the limit. A long run has three, and the smaller of
-    // the two differences is compared (see `growth`).
+    // A short run has two measurements, and the growth between them is compared with the limit. A long run has three measurements, and uses
+    // the smaller of the two differences (see `growth`).
     let left = cycles - warm_up;
     let batches = if cycles > JOINS_IN_CI { vec![left / 2, left.div_ceil(2)] } else { vec![left] };
     for batch in batches {
@@ -46,8 +46,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     for (who, sampler) in samplers {
         let node_measurements: Option<Vec<u64>> = measurements.iter().map(|measurement| measurement.get(&sampler.pid()).copied()).collect();
         let mut measured = with_rest(&sampler.finish());
-        // A node without all measurements has left the cluster. This is rare: the cluster usually removes its newest node, unless that node
-        // is the leader.
+        // If a measurement is missing, the node has left the cluster. This is rare: the cluster usually removes its newest node, unless
+        // that node is the leader.
         let Some(node_measurements) = node_measurements else { continue };
         measured.growth = growth(&node_measurements);
         let mb: Vec<String> = node_measurements.iter().map(|bytes| format!("{:.3}", *bytes as f64 / 1e6)).collect();
@@ -63,7 +63,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(outcomes)
 }
 
-/// Lets this many nodes join and leave, one after the other. Returns how long that took.
+/// Adds a node and removes one again, `cycles` times. Returns how long that took.
 fn join_and_leave(cluster: &Cluster, cycles: usize) -> Result<Duration, ScenarioError> {
     let began = Instant::now();
     for _ in 0..cycles {
@@ -75,7 +75,7 @@ fn join_and_leave(cluster: &Cluster, cycles: usize) -> Result<Duration, Scenario
     Ok(began.elapsed())
 }
 
-/// The anonymous memory of each process after a time without requests.
+/// The anonymous memory of each process after a period without requests.
 fn measure_at_rest(cluster: &Cluster) -> Result<BTreeMap<u32, u64>, ScenarioError> {
     thread::sleep(SETTLE);
     cluster.processes().into_iter().map(|(_, pid)| Ok((pid, lowest(pid)?))).collect()

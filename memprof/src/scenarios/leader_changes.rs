@@ -31,8 +31,8 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(outcomes)
 }
 
-/// Kills the leader, and waits until all nodes are ready and idle again. So each process is idle in most of its samples, and its median
-/// does not depend on the election.
+/// Kills the leader, and waits until all nodes are ready and idle again. This ensures that each process is idle in most of its samples, so
+/// that its median does not depend on the election.
 fn change(cluster: &Cluster) -> Result<(), ScenarioError> {
     let leader = cluster.leader()?;
     let killed = cluster.process_of(&leader)?;

@@ -1,6 +1,6 @@
 //! Brings real programs into the states that have a budget.
 //!
-//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares them with the budgets.
+//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares the measurements with the budgets.
 
 mod capped;
 mod copies;
@@ -46,7 +46,7 @@ pub struct Outcome {
     pub note: String,
 }
 
-/// Why a scenario could not reach its state. That counts as a failure too.
+/// Why a scenario could not reach its state. Such an error counts as a failure, just like an exceeded budget.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
     /// The cluster failed.
@@ -58,7 +58,8 @@ pub enum ScenarioError {
     /// The cluster was not in the state that was to be measured.
     #[error("{0}")]
     WrongState(String),
-    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an unexpected election. The scenario runs again.
+    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an unexpected election. The scenario is then
+    /// retried.
     #[error("{0}")]
     Disturbed(String),
 }
@@ -89,7 +90,8 @@ impl Scenario {
 
 const ATTEMPTS: usize = 3;
 
-/// How long to wait for the cluster to reach a state. Disco promises 30 s on an idle machine, and this machine may be ten times slower.
+/// How long to wait for the cluster to reach a state. Disco promises to need at most 30 s on an idle machine, but this machine may be ten
+/// times slower.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// An idle process that is to be measured.
@@ -140,7 +142,7 @@ fn file_error(doing: &str, path: &Path, error: &io::Error) -> ScenarioError {
     ScenarioError::WrongState(format!("cannot {doing} {}: {error}", path.display()))
 }
 
-/// How often to repeat work that must leave nothing behind: few times in CI, many in `scripts/soak`.
+/// How many times to repeat work that must not leak: a few times in CI, and many times in `scripts/soak`.
 fn repeated(variable: &str, in_ci: usize) -> usize {
     std::env::var(variable).ok().and_then(|count| count.parse().ok()).unwrap_or(in_ci)
 }
@@ -181,8 +183,8 @@ fn with_rest(samples: &[Sample]) -> Measured {
 /// How long an idle node is measured. This is long enough that the idle samples outnumber the samples taken during a start or an election.
 const REST: Duration = Duration::from_secs(5);
 
-/// Waits until no node runs a script, and then for `REST`. If the nodes are idle for that long at the beginning and the end of a
-/// measurement, most samples are idle ones. So the median does not depend on how long the work took.
+/// Waits until no node runs a script, and then for `REST`. Call this at the beginning and the end of a measurement. Most samples are then
+/// taken while the nodes are idle, so the median does not depend on how long the work took.
 fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).
@@ -193,7 +195,7 @@ fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     Ok(())
 }
 
-/// Measures every process of the cluster while it grows to this many nodes and becomes idle.
+/// Measures every process while the cluster grows to `nodes` nodes and then becomes idle.
 fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Measured)>, ScenarioError> {
     let (scaled, seen) = watch::during(&cluster.dir(), || {
         cluster.disco(&["scale", &nodes.to_string()])?;
@@ -204,7 +206,7 @@ fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Me
     Ok(seen)
 }
 
-/// The number of scenarios that run if the user names none: all but the last two, which do not run on every machine.
+/// The number of scenarios that run by default. The last two are left out, because not every machine can run them.
 pub const DEFAULT_COUNT: usize = ALL.len() - 2;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.

@@ -10,7 +10,7 @@ pub(super) const OTHER: &str = "one-of-nine";
 
 const NODES: usize = 9;
 const TASKS: usize = 100;
-/// After the deploy, nodes return memory 10 s after the last request.
+/// How long to wait after the deploy. Nodes return free memory to the kernel 10 s after the last request.
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(10);
 

@@ -1,4 +1,4 @@
-//! Sends the same load of requests several times. The leader's memory must not grow.
+//! Puts the leader under the same request load several times. The leader's memory must not grow.
 
 use super::{GIVEN_BACK_AFTER, Outcome, ScenarioError, growth, lowest, repeated, under_load};
 use crate::{Measured, Sampler, cluster::Cluster};

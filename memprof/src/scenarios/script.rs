@@ -57,7 +57,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 pub(super) fn wait_for_key(cluster: &Cluster, key: &str, wanted: impl Fn(&str) -> bool) -> Result<(), ScenarioError> {
     let until = Instant::now() + WAIT_MAX;
     loop {
-        // Before the first call the key does not exist. `kv get` reports that by its exit code.
+        // The key does not exist until the script first sets it. `kv get` reports that by its exit code.
         let seen = cluster.disco(&["kv", "get", key]).map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         match seen {
             Ok(seen) if wanted(&seen) => return Ok(()),

@@ -1,5 +1,5 @@
-//! Measures the transfer of a Raft snapshot. A follower is stopped while clients write more than the Raft log keeps. When the follower
-//! returns, the leader must send it the whole state as a snapshot.
+//! Measures the transfer of a Raft snapshot. The scenario stops a follower, and then writes more entries than the Raft log keeps. When the
+//! follower returns, the leader must send it the whole state as a snapshot.
 //!
 //! The keys and values nearly fill the key-value store. So this scenario is close to the worst case for the memory that a snapshot needs on
 //! the sending and the receiving node.
@@ -18,7 +18,7 @@ pub(super) const AFTER: &str = "after-snapshot";
 
 /// 64 keys of 14 KB are 0.9 MB of state (`KV_BYTES_MAX` is 1 MiB). Each key is written about six times, which makes 5.7 MB of log.
 const PLAN: Plan = Plan { connections: 4, requests_per_second: 40, one_write_in: 1, value_bytes: 14_000, seconds: 10 };
-/// Nodes return memory to the kernel 10 s after the last request, including the part of the log that they do not need any more.
+/// Nodes return free memory to the kernel 10 s after the last request. This includes the memory of log entries that they no longer need.
 const SETTLE: Duration = Duration::from_secs(20);
 /// How long to measure after the follower is ready. Work that is still in progress at that time is part of the peak.
 const LINGER: Duration = Duration::from_secs(3);
@@ -66,7 +66,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     Ok(outcomes)
 }
 
-/// The lines of a node's log about snapshots that it received.
+/// The lines in a node's log that report a received snapshot.
 fn snapshots(log: &str) -> Vec<String> {
     let lines = log.lines().filter_map(|line| line.find("installed the leader's snapshot").map(|at| line[at..].to_owned()));
     lines.collect()

@@ -15,11 +15,11 @@ pub(super) const PUBLIC: &str = "public-node-with-200-links";
 const IMAGE: &str = "DISCO_IMAGE";
 
 const ON_EACH: usize = 20;
-/// After the deploy, nodes return memory 10 s after the last request.
+/// How long to wait after the deploy. Nodes return free memory to the kernel 10 s after the last request.
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Connections that the `callers` tasks in [`LINKED_JS`] open on each node.
+/// The minimum number of connections that the `callers` tasks in [`LINKED_JS`] must have open on each node.
 const LINKS: u64 = 200;
 
 /// The most processes that a node may have: the daemon and its helpers. This limit detects a node that starts one helper per task.
@@ -38,7 +38,7 @@ export function configure(cluster) {
 }
 "#;
 
-/// Runs one echo server and 19 callers on each node. Each caller keeps 11 idle connections to the server open. A caller's standard input is
+/// Runs one echo server and 19 callers on each node. Each caller holds 11 idle connections to the server. A caller's standard input is
 /// a named pipe that the caller has opened for writing too, so that the input never ends.
 const LINKED_JS: &str = r#"
 export function configure(cluster) {
@@ -60,7 +60,7 @@ pub(super) fn run_containers(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioErr
     cluster.add_file(Path::new(&image), "image.tar")?;
     let mut outcomes = measure(&cluster, CONTAINERS_JS, CONTAINERS)?;
     outcomes.extend(measure_links(&cluster, LINKED_JS, LINKED)?);
-    // Measure again with the service made public, so that each node has the process that serves visitors.
+    // Measure again with the service made public, so that each node also runs the process that serves visitors.
     let public = LINKED_JS.replace("replicas: \"every-node\"", "replicas: \"every-node\", ports: [9000], public: \"example.org\"");
     outcomes.extend(measure_links(&cluster, &public, PUBLIC)?);
     Ok(outcomes)

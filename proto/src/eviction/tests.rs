@@ -1,5 +1,5 @@
-//! Tests which connection is closed when a port is full. Each test lists events on a port with a small capacity, and the connections that
-//! the port closes after each event.
+//! Tests which connection is closed when a port is full. Each test uses a port with a small capacity. It lists a series of events, each
+//! with the connections that the port must close in response.
 
 use super::*;
 
@@ -9,8 +9,8 @@ fn source(name: &str) -> Source {
     Source::of([10, 0, 0, *name.as_bytes().first().expect("not empty")].into())
 }
 
-/// A listening port with a small capacity. The tests name connections by the letter of their source and a number: `a1`, `a2`, `b1`. For a
-/// known caller, the letter is also the caller's id.
+/// A listening port with a small capacity. A connection's name consists of a letter for its source, followed by a number: `a1`, `a2`, `b1`.
+/// For a known caller, the letter is also the caller's id.
 struct Port {
     table: Table<String>,
     capacity: Capacity,

@@ -197,7 +197,7 @@ impl v1::disco_server::Disco for Echo {
 
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         let caller = request.extensions().get::<Caller>().expect("the server adds the caller to every request").clone();
-        // Mark the caller as known, as a real service does for callers that it knows.
+        // Mark the caller as known, as a real service does when it recognizes a caller.
         request.extensions().get::<CallerStatusHandle>().expect("the server adds the handle to every request").set(true);
         let key = key(request.into_inner());
         if key == "sleep" {

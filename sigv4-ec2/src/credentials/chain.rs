@@ -16,13 +16,13 @@ pub struct Chain {
 }
 
 impl Chain {
-    /// With `profile`, the chain uses only this profile, like `aws --profile`.
+    /// If `profile` is given, the chain uses only that profile, like `aws --profile`.
     pub fn new(environment: Environment, profile: Option<String>, clock: Arc<dyn Clock>) -> Chain {
         let imds = Imds::new(&environment, clock);
         Chain { environment, profile, imds }
     }
 
-    /// The region that the environment or the profile names.
+    /// The region that is set in the environment or in the profile.
     ///
     /// # Errors
     /// [`CredentialsError::File`] if a file cannot be read.

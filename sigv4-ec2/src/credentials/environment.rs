@@ -31,7 +31,7 @@ pub struct Environment {
 }
 
 impl Environment {
-    /// Copies the variables that this crate uses from the process's environment. Empty variables are skipped.
+    /// Reads the process's environment, and copies the variables that this crate uses. Empty variables are skipped.
     pub fn of_process() -> Environment {
         NAMES.iter().filter_map(|name| Some((*name, env::var(name).ok()?))).collect()
     }

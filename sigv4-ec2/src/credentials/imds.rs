@@ -133,7 +133,7 @@ impl Source for Imds {
     }
 }
 
-/// Parses the role's credentials (JSON). Error messages never contain them.
+/// Parses the role's credentials (JSON). Error messages never contain the credentials.
 fn parse(text: &str) -> Result<Credentials, String> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|_| "the answer is not JSON".to_owned())?;
     let text = |key: &str| json.get(key).and_then(serde_json::Value::as_str).filter(|text| !text.is_empty());

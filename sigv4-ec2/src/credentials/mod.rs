@@ -41,7 +41,7 @@ impl Credentials {
         self.expires
     }
 
-    /// Removes these secrets from a text: some services echo the whole signed request in their error messages.
+    /// Hides the secret key and the session token in a text, because some services echo the whole signed request in their error messages.
     pub(crate) fn hide_in(&self, text: &str) -> String {
         let hidden = |text: String, secret: &str| if secret.is_empty() { text } else { text.replace(secret, "(hidden)") };
         let text = hidden(text.to_owned(), &self.secret);
@@ -61,7 +61,7 @@ impl fmt::Debug for Credentials {
 
 /// A place that credentials come from.
 pub trait Source: Send + Sync + fmt::Debug {
-    /// Called for the first request, and again before these credentials expire. It may block for some seconds.
+    /// Called for the first request, and again before the returned credentials expire. It may block for some seconds.
     ///
     /// # Errors
     /// [`CredentialsError`], which never contains a secret.

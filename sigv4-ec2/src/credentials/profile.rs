@@ -85,7 +85,7 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
     Ok(Some(text))
 }
 
-/// Reads `[heading]` and `key = value`. Indented lines belong to the key above (`s3 =`) and are skipped.
+/// Reads `[heading]` and `key = value`. Skips indented lines, which are nested settings of the preceding key (such as `s3 =`).
 fn sections(text: &str) -> Vec<(String, BTreeMap<String, String>)> {
     let mut found: Vec<(String, BTreeMap<String, String>)> = Vec::new();
     for line in text.lines() {

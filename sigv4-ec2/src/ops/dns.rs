@@ -6,8 +6,8 @@ use std::fmt::Write as _;
 
 const VERSION: &str = "2013-04-01";
 const NAMESPACE: &str = "https://route53.amazonaws.com/doc/2013-04-01/";
-/// The maximum number of record sets that one request lists. A name has far fewer: one for each type, unless a routing policy spreads
-/// requests over several sets.
+/// The maximum number of record sets to list in one request. A DNS name has far fewer sets: one for each type, unless a routing policy
+/// spreads requests over several sets.
 const RECORD_SETS_MAX: u32 = 100;
 
 /// All values of one name and type.
@@ -104,7 +104,8 @@ impl Client {
         body: &str,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
-        // Each change names the whole set, so a second delivery changes nothing. At worst, a repeated `Create` or `Delete` is refused.
+        // Each change contains the whole record set, so a second delivery changes nothing. At worst, a repeated `Create` or `Delete` is
+        // refused.
         self.ask_xml(action, method, &format!("{VERSION}/{path}"), body, Idempotency::Idempotent, read)
     }
 }

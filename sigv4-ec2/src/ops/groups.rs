@@ -79,7 +79,8 @@ impl Rule {
 }
 
 impl Client {
-    /// Makes a group that allows no incoming packets yet. Without `vpc`, the group is in the default network. Returns the group's id.
+    /// Makes a group that allows no incoming packets yet. If `vpc` is `None`, the group is created in the default network. Returns the
+    /// group's id.
     ///
     /// # Errors
     /// [`crate::ErrorCode::GroupDuplicate`] if the name is taken. The client repeats a request that got no answer, so an earlier attempt of

@@ -52,7 +52,7 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |result| read_role(result.child("Role").unwrap_or(result))))
     }
 
-    /// Sets what a role may do. `document` is an IAM policy in JSON. It replaces any existing policy with the same name.
+    /// Sets a role's permissions. `document` is an IAM policy in JSON. It replaces any existing policy with the same name.
     pub fn put_role_policy(&self, role: &str, policy: &str, document: &str) -> Result<(), Error> {
         let mut form = self.iam_form("PutRolePolicy")?;
         form.put("RoleName", role);

@@ -71,7 +71,7 @@ impl Architecture {
 }
 
 impl Client {
-    /// Images that match all filters. Always name the owners, because every AWS account can publish an image with any name.
+    /// Images that match all filters. Always pass `owners`, because every AWS account can publish an image with any name.
     ///
     /// # Errors
     /// [`crate::ErrorCode::ImageNotFound`] for an unknown id.
@@ -104,8 +104,8 @@ impl Client {
         Ok(found.into_iter().max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from Canonical's account in this partition
-    /// are considered.
+    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from Canonical's account in the region's AWS
+    /// partition are considered.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,

@@ -14,7 +14,7 @@ pub struct Instance {
     pub id: String,
     /// Its state.
     pub state: InstanceState,
-    /// Why it is in that state, if EC2 says: for example `Server.SpotInstanceTermination: …`.
+    /// The reason for that state, if EC2 gives one. For example `Server.SpotInstanceTermination: …`.
     pub state_reason: Option<String>,
     /// `ami-…`
     pub image: String,
@@ -60,7 +60,7 @@ pub struct Instance {
 pub enum InstanceState {
     /// It is being launched or started.
     Pending,
-    /// It runs, but its system may still be booting.
+    /// It is running, but its operating system may still be booting.
     Running,
     /// It is being terminated.
     ShuttingDown,
@@ -100,7 +100,7 @@ impl InstanceState {
         }
     }
 
-    /// Whether it is terminated or being terminated, so that it never comes back.
+    /// Whether it is terminated or being terminated. Such an instance never comes back.
     pub fn is_gone(&self) -> bool {
         matches!(self, InstanceState::ShuttingDown | InstanceState::Terminated)
     }
@@ -157,8 +157,8 @@ impl Client {
         self.change_state(&form, ids)
     }
 
-    /// Terminates instances. Terminating an instance again is not an error for about an hour. After that, EC2 no longer knows the id, and
-    /// the call fails.
+    /// Terminates instances. For about an hour afterwards, it is not an error to terminate them again. After that, EC2 no longer knows the
+    /// id, and the call fails.
     ///
     /// # Errors
     ///

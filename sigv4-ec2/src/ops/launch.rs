@@ -34,7 +34,7 @@ pub struct RunInstances {
     pub public_address: Option<bool>,
     /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain long-lived secrets.
     pub user_data: Vec<u8>,
-    /// Tags for the instance and its disks, set at launch.
+    /// The tags that the instance and its disks get at launch.
     pub tags: Tags,
     /// `None` uses the disk settings of the image. The disk may then be unencrypted.
     pub root_disk: Option<RootDisk>,

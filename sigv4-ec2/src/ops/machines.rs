@@ -12,7 +12,7 @@ pub struct InstanceType {
     pub name: String,
     /// The architectures that it can run.
     pub architectures: Vec<Architecture>,
-    /// Number of processors that the system sees.
+    /// The number of processors visible to the operating system.
     pub cpus: u32,
     /// MiB.
     pub memory_mib: u64,
@@ -29,7 +29,7 @@ pub struct InstanceStatus {
     pub id: String,
     /// Its state.
     pub state: Option<InstanceState>,
-    /// The health of the system inside: `ok`, `impaired`, `initializing`, `insufficient-data`.
+    /// The health of the instance's operating system: `ok`, `impaired`, `initializing`, `insufficient-data`.
     pub instance: String,
     /// The health of the host, with the same possible values as `instance`.
     pub system: String,
@@ -80,7 +80,7 @@ impl Client {
         Ok(found)
     }
 
-    /// The end of the machine's console output, at most 64 KiB. New machines have none for some minutes.
+    /// The end of the machine's console output, at most 64 KiB. A new machine has no output for the first few minutes.
     pub fn console_output(&self, id: &str) -> Result<Option<String>, Error> {
         let mut form = self.form("GetConsoleOutput");
         form.put("InstanceId", id);

@@ -10,7 +10,7 @@ pub struct Vpc {
     pub id: String,
     /// Its addresses: `172.31.0.0/16`.
     pub range: String,
-    /// Whether EC2 uses this network if a request names none.
+    /// Whether this is the default network, which EC2 uses if a request names no network.
     pub is_default: bool,
     /// Its tags.
     pub tags: Tags,
@@ -29,7 +29,7 @@ pub struct Subnet {
     pub range: String,
     /// Number of free addresses.
     pub free: u32,
-    /// Whether EC2 uses this subnet if a request names only the zone.
+    /// Whether this is the zone's default subnet, which EC2 uses if a request names only the zone.
     pub is_default: bool,
     /// Whether machines in it get a public address by default.
     pub gives_public_addresses: bool,

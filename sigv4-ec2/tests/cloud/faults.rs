@@ -1,4 +1,4 @@
-//! Tests the client with a cloud that limits requests, loses answers, has a wrong clock, and shows changes late.
+//! Tests the client against a cloud that throttles requests, loses answers, has a wrong clock, and shows changes late.
 
 use crate::setup::{Cloud, TestClock, launch, name, tags};
 use sigv4_ec2::{Client, ErrorCode, Filter, Instance, InstanceState, Market, RunInstances};
@@ -19,7 +19,7 @@ fn a_repeated_launch_request_launches_only_once() {
         let launched = client.run_instances(&launch(&mark)).expect("the fourth request succeeds");
         let forms: Vec<_> = cloud.seen("RunInstances").iter().map(|entry| entry["form"].clone()).collect();
         assert_eq!(forms.len(), 4, "{kind}");
-        assert!(forms.windows(2).all(|pair| pair[0] == pair[1]), "{kind}: not the same request");
+        assert!(forms.windows(2).all(|pair| pair[0] == pair[1]), "{kind}: the repeated requests must be identical");
         assert_eq!(marked(&client, &mark).iter().map(|instance| &instance.id).collect::<Vec<_>>(), [&launched[0].id], "{kind}");
     }
 }
@@ -102,7 +102,7 @@ fn a_wrong_clock_is_corrected_with_the_time_of_the_service() {
         client.describe_instances(&[], &[]).expect("the client has corrected its clock");
         assert_eq!(cloud.seen("DescribeInstances").len(), 3);
     }
-    // The same happens if the service's clock is wrong.
+    // The client also adopts the service's time if the service's clock is wrong.
     let client = cloud.client();
     cloud.order("POST", "/settings", r#"{"clock_ahead": 7200}"#);
     client.describe_instances(&[], &[]).expect("the second request succeeds");

@@ -1,4 +1,4 @@
-//! Tests how the client gets credentials, in particular those of the machine's role. The tests' metadata service is as strict as EC2's.
+//! Tests how the client gets credentials, in particular those of the machine's role. The fake metadata service is as strict as EC2's.
 
 use crate::setup::{Cloud, Shared, TestClock};
 use sigv4_ec2::{Chain, Client, Credentials, CredentialsError, Environment, Imds, Source};

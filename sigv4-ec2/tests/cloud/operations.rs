@@ -1,4 +1,4 @@
-//! Tests the operations of EC2 and IAM with moto: resources are created, read, changed and deleted.
+//! Tests the operations of EC2 and IAM against moto: resources are created, read, changed and deleted.
 
 use crate::setup::{Cloud, launch, name, tags};
 use sigv4_ec2::{Architecture, ErrorCode, Filter, InstanceState, Market, Peer, PublicKey, RootDisk, Rule, RunInstances, UBUNTU_OWNER};

@@ -67,7 +67,7 @@ print(request.headers["Authorization"])
 fn boto3_computes_the_same_signature_for_the_same_request() {
     let cloud = Cloud::take();
     let (key, secret) = (cloud.variable("AWS_ACCESS_KEY_ID"), cloud.variable("AWS_SECRET_ACCESS_KEY"));
-    // moto refuses a session token that we made up. But this test only compares what was sent.
+    // moto refuses our made-up session token. That does not matter, because this test only compares the signatures.
     for token in ["", "a/session+token=="] {
         cloud.order("DELETE", "/log", "");
         let credentials = Credentials::new(key, secret, Some(token.to_owned()).filter(|token| !token.is_empty()));

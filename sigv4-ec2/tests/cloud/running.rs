@@ -20,7 +20,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts the cloud with these options of `scripts/cloud/up`, and waits until it is ready.
+    /// Runs `scripts/cloud/up` with these options, and waits until the cloud is ready.
     pub fn start(options: &[&str]) -> Running {
         let mut command = Command::new(UP);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());

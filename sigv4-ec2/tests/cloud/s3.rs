@@ -1,4 +1,4 @@
-//! Tests the S3 calls with moto, an AWS simulator, which checks their signatures.
+//! Tests the S3 calls against moto, an AWS simulator that checks request signatures.
 
 use crate::setup::Cloud;
 use sigv4_ec2::{Credentials, S3};

@@ -1,4 +1,4 @@
-//! Starts the test cloud once for all tests. Only one test at a time uses the cloud, and each test begins with a cloud without faults.
+//! Starts the test cloud once for all tests. Only one test at a time uses the cloud, and injected faults are cleared before each test.
 
 use crate::running::Running;
 use sigv4_ec2::{Client, Clock, Environment, RunInstances, Tags};
@@ -64,7 +64,7 @@ impl Cloud {
         builder.endpoint(self.variable("AWS_ENDPOINT_URL_EC2"))
     }
 
-    /// Runs a Python program that can use boto3, with the addresses of this cloud and all rights.
+    /// Runs a Python program. The program can use boto3, which is set up to access this cloud with all rights.
     pub fn python(&self, program: &str, arguments: &[&str]) -> String {
         let mut command = Command::new(self.variable("CLOUD_PYTHON"));
         command.args(["-c", program]).args(arguments).envs(&self.running.variables);
@@ -77,7 +77,7 @@ impl Cloud {
     }
 }
 
-/// A clock that is wrong by some seconds. It does not really sleep, but counts how long it should have slept.
+/// A clock that is wrong by some seconds. It never sleeps, and only adds up the requested sleep times.
 #[derive(Debug)]
 pub struct TestClock {
     ahead_secs: i64,

@@ -1,4 +1,4 @@
-//! Tests copies of a database under load. A copy is always consistent if the writer is paused while it is made. Without a pause, a copy may
+//! Tests copies of a database under load. A copy is always consistent if the writer is paused for it. Without a pause, a copy may
 //! be corrupt.
 
 use super::{SECRET, folder, options};
@@ -13,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Changes random rows. The small cache makes SQLite write pages before the transaction ends, so the database file is usually inconsistent
-/// without its journal.
+/// A Python script that keeps changing random rows. The small cache makes SQLite write pages before the transaction ends, so the database
+/// file is usually inconsistent without its journal.
 const WRITER: &str = r"
 import os, random, sqlite3, sys
 base = sqlite3.connect(sys.argv[1], isolation_level=None)

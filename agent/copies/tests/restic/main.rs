@@ -71,7 +71,7 @@ fn odd_files_come_back_as_they_were_also_with_restic() {
     fs::remove_file(data.join("socket")).expect("it was made");
     fs::remove_file(data.join("a.skipped")).expect("it was made");
     let kept = fs::File::open(&data).expect("the folder");
-    // Deleting the two extra files has changed the modification time of `data`. So that time is reset below, before the comparison.
+    // Deleting the two extra files has changed the modification time of `data`. The test resets it below, before the comparison.
     let into = around.path().join("restored");
     let restored = restore(&mut place, &SECRET, &copied.snapshot, "data", &into).expect("a restored folder");
     kept.set_modified(fs::metadata(&into).and_then(|about| about.modified()).expect("a time")).expect("the same time");
@@ -230,7 +230,7 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
     let mut tried = 0;
     for (path, _) in files::describe(&repository) {
         let file = repository.join(&path);
-        // Skips the key file, because only `restic` reads it.
+        // Skip the key file, because only `restic` reads it.
         if !file.is_file() || path.starts_with("keys") {
             continue;
         }
@@ -241,7 +241,8 @@ fn damage_anywhere_is_an_error_that_names_the_file() {
         for (number, bytes) in bad.into_iter().enumerate() {
             fs::write(&file, bytes).expect("room");
             match check(&mut place, &SECRET, &copied.snapshot) {
-                // Damage may go unnoticed only in the list of blobs at the end of a pack. That list is needed only if the index is lost.
+                // Damage is allowed to go unnoticed only in the list of blobs at the end of a pack. That list is needed only if the index
+                // is lost.
                 Ok(_) => assert!(path.starts_with("data") && (5..8).contains(&number), "{path:?} {number}"),
                 Err(error) => assert!(error.to_string().contains(path.to_str().expect("text")), "{path:?} {number}: {error}"),
             }

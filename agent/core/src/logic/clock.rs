@@ -43,8 +43,8 @@ impl ClusterClock {
         self.reference.0 + mono.saturating_sub(self.reference.1)
     }
 
-    /// How long ago `stamp_ms` was, for decisions that must not come early. The time is measured twice, by the time stamps and by this
-    /// process' own monotonic clock. Returns the smaller result.
+    /// Returns the time elapsed since `stamp_ms`, for decisions that must not be made too early. The time is measured twice, by the time
+    /// stamps and by this process' own monotonic clock. Returns the smaller result.
     pub fn waited_ms(&self, stamp_ms: u64, mono: u64) -> u64 {
         let newest = self.newest();
         let mut since = newest.mono + stamp_ms.saturating_sub(newest.stamp_ms);
@@ -87,7 +87,7 @@ impl ClusterClock {
     /// Records that the whole state was replaced by a newer snapshot.
     pub fn restored(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         if stamp_ms < self.newest().stamp_ms {
-            // The cluster's time was set back since the last mark, and this process does not know when.
+            // The cluster's time was set back since the last mark, and this process does not know when that happened.
             *self = ClusterClock::new(index, stamp_ms, mono);
         } else {
             self.applied(index, stamp_ms, mono);

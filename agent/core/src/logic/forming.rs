@@ -10,7 +10,7 @@ pub struct Forming {
     node: NodeId,
     window_ms: u64,
     deadline: u64,
-    /// A node with a lower id was seen in this window.
+    /// True if a node with a lower id was seen in the current search window.
     yields: bool,
     found: bool,
 }
@@ -20,7 +20,7 @@ pub struct Forming {
 pub struct Seen {
     /// Other nodes that are not in a cluster either.
     pub unformed: Vec<NodeId>,
-    /// A cluster answered and uses the CA that this node trusts, but cannot admit nodes at the moment.
+    /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
     pub formed: bool,
 }
 
@@ -46,7 +46,7 @@ impl Forming {
         if !self.yields {
             return Next::Originate;
         }
-        // The node with the lowest id will create the cluster. If that node disappears instead, this node notices it in the next window.
+        // The node with the lowest id will create the cluster. If that node disappears instead, this node will find out in the next window.
         self.yields = false;
         self.deadline = now + self.window_ms;
         Next::LookAgain

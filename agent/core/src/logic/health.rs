@@ -1,7 +1,7 @@
 //! Decides whether a task is healthy, based on the results of its health checks.
 //!
 //! The task runtime carries out the checks and reports each failure, but only the daemon ends an unhealthy task. So an unhealthy task keeps
-//! running while the daemon is down. This is intended, because only the daemon could restart the task.
+//! running while the daemon is down. This is intentional: without the daemon, nothing would restart the task.
 
 use super::state::bounded;
 use crate::model::{health::HealthLimits, limits::EVENT_TEXT_BYTES_MAX, units::duration};

@@ -11,7 +11,7 @@ pub(super) struct HeldLease {
     /// The value of `since` that was last sent to the runtime.
     told: Option<u64>,
     /// True if the runtime has refused or ended a task because it considers the lease expired. The runtime may be right even if this
-    /// process disagrees, because only the runtime's clock includes the time in which the machine was suspended.
+    /// process disagrees, because only the runtime's clock counts the time during which the machine was suspended.
     is_doubted: bool,
 }
 
@@ -38,8 +38,8 @@ impl HeldLease {
         self.since.filter(|_| !self.is_doubted).map_or(0, |since| since + shortest.renewed_after_ms())
     }
 
-    /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most leases are skipped, because a worker gets
-    /// a new lease each second and the runtime writes each lease to the disk.
+    /// Returns the call that passes the newest lease to the runtime, if such a call is due. Most leases are not passed on, because a worker
+    /// gets a new one every second and the runtime would write each of them to the disk.
     pub fn tell(&mut self, shortest: Lease) -> Option<TaskCall> {
         let is_news = |since: &u64| !self.is_doubted && self.told.is_none_or(|told| told + shortest.renewed_after_ms() / 2 <= *since);
         let since_ms = self.since.filter(is_news)?;

@@ -1,7 +1,6 @@
 //! Fetches the image of a service's next version while the current task is still running.
 //!
-//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down as long as the download
-//! takes.
+//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
 use super::state::bounded;
 use crate::model::{
@@ -11,7 +10,7 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// The images that the leader wants on this node, keyed by the running task that each image will replace.
+/// The images that the leader wants on this node, keyed by the running task whose successor needs the image.
 #[derive(Default)]
 pub struct NextImages(BTreeMap<TaskNumber, Fetch>);
 
@@ -81,7 +80,7 @@ impl NextImages {
         self.0.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
     }
 
-    /// Adds the progress of this fetch to the report about a running task.
+    /// If the next image of a running task is wanted, adds the progress of its fetch to the report about that task.
     pub fn complete(&self, seen: &mut TaskSeen) {
         let Some(fetch) = self.0.get(&seen.number) else { return };
         match fetch.phase {

@@ -3,7 +3,8 @@
 //!
 //! Many problems come and go within seconds, for example while a program keeps restarting, or during an update. So a notice reports a
 //! problem only once it has lasted for a while. It reports the end of a problem only once the problem has been absent for a while. The
-//! replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets the end of a problem.
+//! replicated state records which problems were posted. So a new leader neither repeats a notice nor forgets to report the end of a
+//! problem.
 
 use super::state::bounded;
 use crate::model::{
@@ -41,7 +42,7 @@ struct Seen {
     last: u64,
 }
 
-/// A post that was not answered yet.
+/// A post that has not been answered yet.
 #[derive(Debug)]
 struct Post {
     since: u64,
@@ -54,8 +55,8 @@ impl Notices {
         Notices { after_ms, ..Notices::default() }
     }
 
-    /// Whether it is time to check for new and ended problems. The leader checks rarely, because listing the problems requires running the
-    /// whole plan, which is expensive.
+    /// Whether it is time to check for new and ended problems. The checks are deliberately infrequent, because listing the problems
+    /// requires running the whole plan, which is expensive.
     pub fn is_due(&self, now: u64) -> bool {
         self.looked_at.is_none_or(|at| now >= at + self.look_every_ms())
     }
@@ -67,8 +68,8 @@ impl Notices {
     /// Records the current list of problems.
     pub fn look(&mut self, problems: Vec<Problem>, posted: Option<&Posted>, now: u64) {
         if self.looked_at.replace(now).is_none() {
-            // This is the leader's first check. The leader may need some time to notice the problems that an earlier leader posted, so it
-            // assumes that they still exist.
+            // This is the leader's first check. It can take the leader a while to notice the problems that an earlier leader posted, so
+            // assume that those problems still exist.
             let known = posted.into_iter().flatten();
             self.problems.extend(known.map(|(about, text)| (about.clone(), Seen { text: text.clone(), since: now, last: now })));
         }
@@ -140,8 +141,8 @@ mod tests {
 
     const AFTER_MS: u64 = 20_000;
 
-    /// Calls `look` at every fifth second of the range `seconds`. Returns one line for each posted change: the second, `+` (begun) or `-`
-    /// (ended), and the subject of the problem. Each post succeeds and is recorded at once.
+    /// Calls `look` every five seconds within the range `seconds`. Returns one line for each posted change: the time in seconds, `+`
+    /// (begun) or `-` (ended), and the subject of the problem. Each post succeeds and is recorded at once.
     fn play(
         notices: &mut Notices,
         posted: &mut Option<Posted>,

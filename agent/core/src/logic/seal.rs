@@ -2,7 +2,7 @@
 //! encrypted with the node's own key.
 //!
 //! The cipher is ChaCha20-Poly1305 (RFC 8439). It also authenticates the secret's name, so a value that was moved to another name cannot be
-//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). So a nonce is reused only for the same
+//! decrypted. The nonce is an HMAC over the name and the value, as in SIV mode (RFC 5297). A nonce is therefore reused only for the same
 //! plaintext, which is safe. This scheme needs no random numbers, and no counter (a restored backup would set a counter back). The same
 //! value always gives the same bytes, so the state can detect that a secret was set to the value that it already had.
 

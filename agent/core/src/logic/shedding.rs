@@ -1,11 +1,11 @@
 //! Decides which work a node drops when memory runs out, so that the kernel does not kill the whole process.
 //!
-//! Under a memory limit (a control group's memory.max), the kernel kills a process that needs more memory. To avoid this, the node first
+//! Under a memory limit (a control group's memory.max), the kernel kills a process that exceeds the limit. To avoid this, the node first
 //! stops the script executor and refuses new connections. Next it refuses requests. It keeps working as a member of the Raft group for as
 //! long as possible. The threshold for leaving a level of memory pressure is lower than the threshold for entering it, so that a node near
 //! the limit does not switch back and forth.
 
-/// How scarce memory is, and so how much work a node accepts.
+/// How scarce memory is. This determines how much work a node accepts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum MemoryPressure {
     /// The node accepts all work within its limits.

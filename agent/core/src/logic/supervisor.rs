@@ -2,9 +2,9 @@
 //! task runtime.
 //!
 //! A task starts only if three conditions hold. First, the runtime has reported which tasks were on disk when the daemon started, because
-//! these tasks may still run. Second, the orders are *trusted*. That means that a leader has sent them since the daemon started, or that no
-//! manager has answered for a while. Third, no task that was moved to another node still runs on this node. Without trusted orders, running
-//! tasks keep running.
+//! these tasks may still run. Second, the orders are *trusted*. Orders are trusted if a leader has sent them after the daemon started, or
+//! if no manager has answered for a while. Third, all tasks that were moved to another node have ended on this node. Without trusted
+//! orders, running tasks keep running.
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
 //!
@@ -38,7 +38,7 @@ pub struct TaskSupervisor {
     entries: BTreeMap<TaskNumber, Entry>,
     next_images: NextImages,
     lease: HeldLease,
-    /// Events that came before the runtime had reported all tasks that it found.
+    /// Events that arrived before the runtime finished reporting the tasks on disk.
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
     trusted: bool,
@@ -80,7 +80,8 @@ impl TaskSupervisor {
         self.next_images.set(images);
     }
 
-    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task and leaves tasks that have no order running.
+    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task, and does not stop running tasks that have no
+    /// order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
     }
@@ -109,7 +110,7 @@ impl TaskSupervisor {
         self.found
     }
 
-    /// Whether none of the supervised tasks runs any more.
+    /// Whether none of the supervised tasks is running.
     pub fn is_idle(&self) -> bool {
         self.entries.values().all(|entry| !entry.runs())
     }
@@ -135,7 +136,7 @@ impl TaskSupervisor {
         }
         for (number, event) in std::mem::take(&mut self.early) {
             self.handle(number, event, now);
-            // It is not known whether the task is paused. The daemon may have paused it before restarting, even if the task was not ready
+            // It is not known whether the task is paused. The previous daemon process may have paused it, even if the task was not ready
             // yet.
             if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.runs()) {
                 entry.paused = None;
@@ -179,7 +180,7 @@ impl TaskSupervisor {
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
             TaskEvent::Fetching(percent) => {
                 if let Phase::Fetching { percent: known } = &mut entry.phase {
-                    // Each change becomes a log entry of the cluster, so round down to steps of 10 percent.
+                    // Each change becomes an entry in the replicated log, so round down to steps of 10 percent.
                     *known = percent / 10 * 10;
                 }
             }
@@ -238,7 +239,7 @@ impl TaskSupervisor {
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
         }
-        // The call with the lease comes first, because the runtime starts no task without it.
+        // The call that passes on the lease comes first, because the runtime cannot start these tasks before it has the lease.
         if let Some(call) = self.shortest_lease(Entry::runs).and_then(|shortest| self.lease.tell(shortest)) {
             calls.insert(0, call);
         }
@@ -254,7 +255,7 @@ impl TaskSupervisor {
         self.entries.keys().any(|number| !self.orders.contains_key(number))
     }
 
-    /// Forgets tasks that no longer have an order and are not running.
+    /// Forgets tasks that are not running and no longer have an order.
     fn forget_without_order(&mut self, calls: &mut Vec<TaskCall>) {
         if !self.trusted {
             return;

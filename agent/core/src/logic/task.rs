@@ -30,7 +30,7 @@ pub(super) struct Entry {
     pub exit: Option<Exit>,
     pub error: String,
     pub health: TaskHealth,
-    /// The runtime needs the task's secrets to run its health check.
+    /// True if the runtime has asked for the task's secrets, which it needs to run the task's health check.
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
@@ -40,7 +40,7 @@ pub(super) struct Entry {
 pub(super) enum Phase {
     /// No process runs. The task starts at `until`, if the orders still allow it. A container's image is fetched first.
     Waiting { until: u64, has_image: bool },
-    /// `Fetch` was called and is not answered yet. `percent`: how much of the image the node has.
+    /// `Fetch` was called and is not answered yet. `percent`: how much of the image has been fetched.
     Fetching { percent: u8 },
     /// `Start` was called and is not answered yet.
     Starting,
@@ -49,7 +49,7 @@ pub(super) enum Phase {
     /// `Stop` was called, and the end is not reported yet. `failed`: the stop counts as a failure, for example because the task is
     /// unhealthy.
     Stopping { failed: bool },
-    /// No process runs while too few nodes are alive.
+    /// No process runs, because too few nodes are alive.
     Held,
     /// No process runs, and none will be started.
     Ended { failed: bool },
@@ -155,7 +155,8 @@ impl Entry {
         }
     }
 
-    /// Handles a task that does not run because its lease has expired. The task has not failed, so it starts again like a held task.
+    /// Handles a task that was stopped, or not started, because its lease has expired. The task has not failed, so it starts again like a
+    /// held task.
     pub fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, Phase::Stopping { failed: false });
         self.handle_end(None, String::new(), false, now);

@@ -6,8 +6,8 @@
 //! over the id of that request, so that a retried request gets the same token.
 //!
 //! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request with that key, so it never sends the
-//! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Their tokens have the same key pairs,
-//! and remain valid.
+//! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Tokens from those builds yield their
+//! key pairs in the same way, and remain valid.
 
 use crate::model::{
     admin::PublicKey,
@@ -29,7 +29,7 @@ pub fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId) -> Str
     token_text(ca, &launch_secret(keyring, operation))
 }
 
-/// The operation of a launch token; `None` if the token was not made with this keyring.
+/// Returns the launch operation that the token belongs to; `None` if the token was not made with this keyring.
 pub fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -> Option<OperationId> {
     let (epoch, index) = shown.launch.strip_prefix('l')?.split_once('.')?;
     let operation = OperationId { cluster, epoch: u32::from_str_radix(epoch, 16).ok()?, index: u64::from_str_radix(index, 16).ok()? };

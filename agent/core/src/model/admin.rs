@@ -1,7 +1,7 @@
 //! Administrators: people who may control the cluster. They prove their identity with a certificate that the cluster issued.
 //!
-//! A certificate alone is not enough. Its key must also be in the replicated list, as a node's key must be in the list of nodes. So an
-//! administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
+//! A certificate alone is not enough. Its key must also be in the replicated list of administrators, just as a node's key must be in the
+//! list of nodes. As a result, an administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
 
 use super::ids::{AdminId, NodeId};
 use alloc::{string::String, vec::Vec};
@@ -16,7 +16,8 @@ pub struct Admins {
     /// Revoked keys, and revoked certificates that were never listed: newest last, at most `ADMINS_REVOKED_KEPT`.
     #[n(1)]
     pub revoked: Vec<AdminId>,
-    /// Until this time, certificates that are not in the list are accepted: the cluster issued them before it kept a list.
+    /// Until this time, certificates that are not in the list are accepted, because the cluster issued such certificates before it kept a
+    /// list.
     #[n(2)]
     pub unlisted_until_ms: u64,
 }
@@ -60,7 +61,7 @@ pub enum Issuer {
     /// An administrator, identified by their key, who asks either for a renewal or on behalf of another person.
     #[n(1)]
     Admin(#[n(0)] PublicKey),
-    /// A manager with its own certificate.
+    /// A manager, identified by its own node certificate.
     #[n(2)]
     Node(#[n(0)] NodeId),
 }

@@ -2,8 +2,8 @@
 //!
 //! First every node learns to trust the new CA (`Introduced`). Then each node gets a second certificate, signed by the new CA
 //! (`Certifying`). Then each node presents that certificate when it acts as a TLS server (`Showing`). At the end, the nodes stop trusting
-//! the old CA. As a TLS client, a node presents the new certificate as soon as it has it. With this order, a node that is one step behind
-//! or ahead of another can still connect to it. A joining node or an administrator that knows only the old CA can connect until the stage
+//! the old CA. As a TLS client, a node presents the new certificate as soon as it has it. This sequence ensures that two nodes can still
+//! connect when one is a step ahead of the other. A joining node or an administrator that knows only the old CA can connect until the stage
 //! `Showing` begins.
 
 use super::admin::AdminAccess;
@@ -45,7 +45,7 @@ pub struct Rotation {
     pub stage: Stage,
 }
 
-/// The CAs that a node must trust, and which of them must sign its certificate.
+/// The CAs that a node must trust, and which of them must sign the node's certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Authorities {
     /// CA certificates (DER), newest last. Empty if this node does not know them (yet).

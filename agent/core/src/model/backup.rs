@@ -49,7 +49,7 @@ pub struct Backup {
     /// A command that runs in the volume's service before each copy; empty: none.
     #[n(1)]
     pub before: Vec<String>,
-    /// How long a copy may pause the services; 0: it does not pause them.
+    /// How long a copy may pause the services; 0: the services are not paused.
     #[n(2)]
     pub pause_ms: u64,
     /// Patterns of files that copies leave out.
@@ -60,7 +60,7 @@ pub struct Backup {
     pub restore_after_ms: Option<u64>,
 }
 
-/// The default options, for volumes that have none in cluster.js.
+/// The default options, used for volumes that have no options in cluster.js.
 pub static NIGHTLY: Backup =
     Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 

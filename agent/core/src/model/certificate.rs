@@ -18,7 +18,8 @@ pub struct CertificateAuthority {
     /// The URL of its directory (RFC 8555, 7.1.1).
     #[n(0)]
     pub url: String,
-    /// The certificate, as PEM, that vouches for the authority's own server. `None`: the server has a certificate that browsers trust.
+    /// The certificate, as PEM, that is used to verify the authority's own server. `None`: the server has a certificate that browsers
+    /// trust.
     #[n(1)]
     pub root: Option<String>,
 }
@@ -91,7 +92,7 @@ pub struct CertificateRecord {
     pub issued: Option<IssuedCertificate>,
     #[n(1)]
     pub order: Option<CertificateOrder>,
-    /// Why there is no certificate yet, or why it is not renewed.
+    /// Why there is no certificate yet, or why the certificate has not been renewed.
     #[n(2)]
     pub problem: Option<CertificateProblem>,
     /// The most recent orders for which an authority may have issued a certificate. Oldest first.
@@ -127,7 +128,7 @@ pub struct CertificateOrder {
     /// The order's own URL.
     #[n(1)]
     pub url: String,
-    /// The private key of the certificate as PEM, encrypted.
+    /// The certificate's private key as PEM, encrypted.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub key: Vec<u8>,
     #[n(3)]
@@ -216,7 +217,7 @@ pub enum CertificateChange {
         name: String,
         #[n(1)]
         why: String,
-        /// The order is over, and the next one must wait this long. `None`: the order goes on, or none has begun.
+        /// If set, the order has ended, and the next one must wait this long. `None`: the order continues, or none has begun.
         #[n(2)]
         wait_ms: Option<u64>,
     },
@@ -259,7 +260,7 @@ pub enum CertificateChange {
 /// Work for the driver that talks to the authority. `Input::Certified` answers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateCall {
-    /// Make the key of the account. This needs no authority.
+    /// Generate the account's key. This does not contact the authority.
     MakeAccount,
     /// Check whether the name points to this cluster. If it does, begin an order.
     Order {
@@ -267,8 +268,8 @@ pub enum CertificateCall {
         authority: CertificateAuthority,
         account: SecretValue,
         thumbprint: String,
-        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, machines cannot reach their
-        /// own public address, although the authority can.
+        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, a machine cannot reach its own
+        /// public address, although the authority can reach it.
         even_if_silent: bool,
         /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
         dns: Option<DnsAccess>,
@@ -285,7 +286,7 @@ pub enum CertificateCall {
         /// with `*`. `None`: prove it by answering a request at the name's address.
         dns: Option<DnsAccess>,
     },
-    /// Read the certificate for this name from the value of a secret. This needs no authority.
+    /// Read the certificate for this name from the value of a secret. This does not contact the authority.
     Read { name: String, source: String, value: SecretValue },
 }
 
@@ -332,7 +333,8 @@ pub enum Certified {
         source: String,
         why: String,
     },
-    /// The authority has refused, which ends the order, if there was one. `wait_ms`: the delay it requests before the next attempt.
+    /// The authority has refused the request. Any order in progress has ended. `wait_ms`: the delay that the authority requests before the
+    /// next attempt.
     Refused {
         why: String,
         wait_ms: Option<u64>,
@@ -346,7 +348,7 @@ pub struct CertificateView {
     pub state: CertificateState,
     /// When the present certificate expires.
     pub until_ms: Option<u64>,
-    /// Why there is no certificate, or why it is not renewed.
+    /// Why there is no certificate, or why the certificate has not been renewed.
     pub problem: Option<String>,
 }
 

@@ -1,6 +1,6 @@
 //! The encoding of the log and the snapshot: one version byte, then CBOR (RFC 8949) with numbered fields.
 //!
-//! Because fields are numbered, a newer build can add a field: an older build skips the unknown field, and a newer build reads a missing
+//! Because fields are numbered, a newer build can add a field: an older build skips the unknown field, and a newer build treats a missing
 //! field as `None` or its default.
 
 use alloc::vec::Vec;

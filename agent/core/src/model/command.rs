@@ -101,7 +101,7 @@ pub enum Command {
         #[n(1)]
         desired: InstanceDesired,
     },
-    /// From this entry on, no instance is launched or repaired any more, and all instances must end.
+    /// From this entry on, no instance is launched or repaired, and all instances must be terminated.
     #[n(9)]
     Destroy,
     // ---- what nodes cause
@@ -172,7 +172,7 @@ pub enum Command {
     /// A new version of the script's modules, which is active from this entry on.
     #[n(30)]
     ModulesPut(#[n(0)] BTreeMap<String, String>),
-    /// Returns to the version before the active one.
+    /// Rolls the modules back to the version before the active one.
     #[n(31)]
     ModulesRollback,
     /// What the script's `configure` hook declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
@@ -252,8 +252,8 @@ pub enum Command {
         roll: Rollout,
     },
     // ---- membership by hand (kind 3)
-    /// An administrator promotes or demotes this node. The plan carries this out as soon as it finds another node with which this node can
-    /// swap roles.
+    /// An administrator promotes or demotes this node. The plan carries this out as soon as it finds another node that can swap roles with
+    /// this one.
     #[n(46)]
     NodePrefer {
         #[n(0)]
@@ -291,14 +291,14 @@ pub enum Command {
         certificate_status: CertificateStatus,
     },
     // ---- upgrades (kind 6)
-    /// Raises the limit for kinds: from here on, no older build can read the log.
+    /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older build can read the log.
     #[n(51)]
     KindsAllow(#[n(0)] u32),
     /// Changes nothing. Each member records the digest of its state at this entry, so that members can be compared.
     #[n(52)]
     StateCheck,
-    /// The plan ends a machine. Refused if the reason is no longer true: before the entry was applied, a user may have asked for more
-    /// nodes, or the node may have returned.
+    /// The plan terminates a machine. Refused if the reason no longer holds, for example because a user has asked for more nodes, or the
+    /// node has returned, since the command was proposed.
     #[n(55)]
     InstanceEnd {
         #[n(0)]
@@ -310,15 +310,15 @@ pub enum Command {
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
     ClockSetBack(#[n(0)] u64),
-    /// Makes room for new clients by forgetting those whose newest answer is at or before this log index. No client retries a request that
-    /// old.
+    /// Makes room for new clients by forgetting the clients whose newest answer is at or before this log index. No client retries a request
+    /// that old.
     #[n(61)]
     ClientsForget(#[n(0)] u64),
     // ---- volumes (kind 7)
     #[n(90)]
     Volume(#[n(0)] VolumeChange),
     // ---- pushed images (kind 7)
-    /// From now on, this name refers to this image, which all managers have.
+    /// From now on, `name` refers to the image with this digest. All managers already have the image.
     #[n(95)]
     ImageSet {
         /// As `image::full_name` returns it.
@@ -358,7 +358,7 @@ pub enum Command {
     },
     #[n(100)]
     Certificate(#[n(0)] CertificateChange),
-    /// The cluster begins to set the DNS records of this public name, or has removed them (kind 7).
+    /// Records that the cluster now manages the DNS records of this public name (`is_set`), or that it has removed them (kind 7).
     #[n(101)]
     DnsName {
         #[n(0)]
@@ -391,7 +391,7 @@ pub enum Command {
         change: ProjectChange,
     },
     // ---- administrators (kind 6)
-    /// A certificate for this key will be signed. The first such command adds the key to the list, later ones record a renewed certificate.
+    /// A certificate for this key will be signed. The first such command adds the key to the list; later ones record a renewed certificate.
     #[n(70)]
     AdminIssue {
         /// The name of a new administrator; if empty, the name comes from the key.

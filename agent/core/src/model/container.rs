@@ -44,7 +44,7 @@ pub struct ContainerSpec {
     /// Whether a small first process reaps orphaned processes and forwards signals.
     #[n(7)]
     pub init: bool,
-    /// Whether the task uses the node's network and not a network namespace of its own.
+    /// Whether the task uses the node's network instead of a network namespace of its own.
     #[n(8)]
     pub host_network: bool,
     /// Whether the task sees the node's processes.
@@ -55,7 +55,7 @@ pub struct ContainerSpec {
     pub capabilities_added: Vec<String>,
     #[n(11)]
     pub capabilities_dropped: Vec<String>,
-    /// All capabilities and devices, and no filter for system calls.
+    /// Gives the container all capabilities and devices, and disables the system call filter.
     #[n(12)]
     pub privileged: bool,
     /// Devices of the node, like `/dev/ttyUSB0`.
@@ -67,7 +67,7 @@ pub struct ContainerSpec {
     /// Maximum number of processes and threads.
     #[n(15)]
     pub pids_max: Option<u32>,
-    /// Maximum number of open files of a process.
+    /// Maximum number of open files per process.
     #[n(16)]
     pub files_max: Option<u64>,
     /// Files that the container finds at these absolute paths. They are kept in memory, never on the node's disk, because they may be
@@ -262,7 +262,7 @@ pub struct LocalFiles {
     /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
     #[n(0)]
     pub path: String,
-    /// Its content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
+    /// The packed content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
     #[n(1)]
     pub packed: Option<Packed>,
     /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume is initialized from `packed`.
@@ -289,7 +289,7 @@ impl LocalFiles {
         LocalFiles { path, packed: None, volume: None }
     }
 
-    /// The image that brings the content to a node.
+    /// The image in which the content is delivered to nodes.
     pub fn image(&self) -> Option<Image> {
         self.packed.map(|packed| Image { name: image_name(&self.path), digest: Some(packed.image) })
     }
@@ -352,7 +352,7 @@ pub struct ImageConfig {
     /// Like `SIGTERM`; empty: not given.
     #[n(6)]
     pub stop_signal: String,
-    /// Paths for which the image wants volumes.
+    /// Paths that the image declares as volumes.
     #[n(7)]
     pub volumes: Vec<String>,
     #[n(8)]

@@ -19,13 +19,13 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: Keeper,
-    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository begins.
+    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository is created.
     #[n(10)]
     pub name: String,
     /// How many copies of the volume have failed since the last good one.
     #[n(11)]
     pub failures: u32,
-    /// The last copy has failed because the keeper has too little room.
+    /// True if the last copy failed because the keeper has too little free space.
     #[n(12)]
     pub is_full: bool,
     /// The volumes of linked services are copied as a group, one after the other. This holds the number of the group's first volume, and
@@ -57,8 +57,8 @@ pub struct Repository {
     /// The repository is no longer needed, and its node will delete it.
     #[n(6)]
     pub is_over: bool,
-    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still run, so
-    /// this one only reads the repository, and never deletes its files.
+    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still be
+    /// running, so this cluster only reads the repository, and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
     /// The copies before the newest one, oldest first. If there are too many, not all of them are listed.
@@ -164,7 +164,7 @@ pub struct Move {
     /// How many of `parts` have completed the current step.
     #[n(4)]
     pub done: u32,
-    /// How often the next part has failed in this step.
+    /// How many times this step has failed for the next part.
     #[n(5)]
     pub failures: u32,
 }
@@ -188,7 +188,7 @@ pub enum MoveStep {
     /// The services are stopped, and then the rest is copied.
     #[n(1)]
     Last,
-    /// The new volumes get the data of the last copies.
+    /// The new volumes are filled from the copies made in the step `Last`.
     #[n(2)]
     Fill,
 }
@@ -240,7 +240,7 @@ pub struct CopyRecord {
     /// The size of all files.
     #[n(2)]
     pub bytes: u64,
-    /// All data of the copy was read back from the other node, and it matched its digests.
+    /// True if the whole copy was read back from the other node, and the data matched its digests.
     #[n(3)]
     pub is_proved: bool,
 }
@@ -256,12 +256,12 @@ pub struct CopySource {
     /// The number of the volume that the new volume replaces. 0: none.
     #[n(2)]
     pub replaces: u64,
-    /// If `on_loss` began the restore: the numbers of all new volumes of that restore, which get their names at the same time. Empty if a
-    /// user began the restore.
+    /// If `on_loss` began the restore: the numbers of all new volumes in that restore. These volumes get their names at the same time.
+    /// Empty if a user began the restore.
     #[n(7)]
     #[cbor(default)]
     pub together: Vec<u64>,
-    /// The volume has all data, and waits for the others in `together`.
+    /// True once the volume has received all its data. It then waits for the other volumes in `together`.
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
@@ -277,13 +277,13 @@ pub struct CopyOrder {
     /// The volume's full name.
     pub name: String,
     pub volume: u64,
-    /// The node with the volume, and its address.
+    /// The id and address of the node that holds the volume.
     pub holder: (NodeId, String),
     /// The time stamp for the new copy, in milliseconds since 1970.
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
     pub fill_from: Option<String>,
-    /// The plan asked for this copy, not a user.
+    /// True if this copy was requested by the plan rather than by a user.
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
@@ -313,7 +313,7 @@ pub enum CopyOutcome {
     /// Another process is working on the volume, for example on behalf of an earlier leader. The leader tries again.
     #[n(3)]
     Busy,
-    /// Like `Failed`, but the reason is that the keeper has too little room.
+    /// Like `Failed`, but the reason is that the keeper has too little free space.
     #[n(4)]
     Full(#[n(0)] String),
 }

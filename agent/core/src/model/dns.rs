@@ -1,4 +1,5 @@
-//! DNS records of public names that the cluster sets itself (the option `dns`). Without that option, the user sets the records by hand.
+//! The DNS records that the cluster itself sets for public names (the option `dns`). Without that option, the user sets the records by
+//! hand.
 
 use super::secret::SecretValue;
 use alloc::{string::String, vec::Vec};
@@ -48,6 +49,6 @@ pub struct DnsAccess {
 pub struct DnsCall {
     pub access: DnsAccess,
     pub name: String,
-    /// Empty: the cluster's records are removed.
+    /// If this is empty, the driver removes the records that the cluster has set for the name.
     pub addresses: Vec<IpAddr>,
 }

@@ -1,6 +1,7 @@
 //! Durations as users write them: in `disco.toml`, in scripts and on the command line.
 //!
-//! A duration is a number with a unit: `250ms`, `30s`, `1.5h`. Without a unit, the reader would have to guess what the number means.
+//! A duration is a number with a unit: `250ms`, `30s`, `1.5h`. The unit is required, because otherwise readers would have to guess what the
+//! number means.
 
 /// For help texts that have `TIME` as a placeholder.
 pub const TIME_HELP: &str = "TIME is a number with the unit ms, s, m, h or d: 250ms, 30s, 1.5h.";

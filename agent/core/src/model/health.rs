@@ -14,20 +14,20 @@ use minicbor::{Decode, Encode};
 pub const EVERY_MS: u64 = 30_000;
 pub const TIMEOUT_MS: u64 = 30_000;
 pub const FAILURES: u32 = 3;
-/// The default of `Health::grace_ms`, which Docker does not have. It must be long, because a database that is killed while it creates its
-/// files may never start again.
+/// The default for `Health::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
+/// it creates its files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
 /// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Health {
-    /// `None`: use the check of the image.
+    /// `None`: use the image's check.
     #[n(0)]
     pub check: Option<Check>,
     /// The time from the end of a check to the next one. While the task is starting, checks run more often.
     #[n(1)]
     pub every_ms: Option<u64>,
-    /// A check that takes longer has failed.
+    /// A check that takes longer than this counts as failed.
     #[n(2)]
     pub timeout_ms: Option<u64>,
     /// The task is unhealthy after this many failures in a row.
@@ -128,10 +128,10 @@ impl Health {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Milestone {
-    /// The process of a copy has started.
+    /// The process of at least one copy has started.
     #[n(0)]
     Started,
-    /// A copy is healthy.
+    /// At least one copy is healthy.
     #[n(1)]
     Healthy,
     /// All copies have ended with exit code 0.
@@ -162,7 +162,7 @@ mod tests {
         let image = Health { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..Health::default() };
         let of = |service: Option<Health>, image: Option<&Health>| HealthPlan::of(service.as_ref(), image);
         assert_eq!(of(None, None), None);
-        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "there is nothing to check");
+        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "an interval alone should give no plan");
         assert_eq!(of(Some(Health { check: Some(Check::Off), ..Health::default() }), Some(&image)), None);
         let own = of(None, Some(&image)).expect("the image has a check");
         assert_eq!((own.every_ms, own.timeout_ms, own.limits), (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS }));

@@ -60,7 +60,7 @@ impl fmt::Display for BadId {
 impl core::error::Error for BadId {}
 
 /// A seat in the Raft group. A node that is promoted again gets a new seat, because it deleted the record of its votes when it left the old
-/// seat. A number is never reused and never 0.
+/// seat. Seat numbers are never reused, and are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct MemberId(#[n(0)] pub u64);
@@ -109,14 +109,15 @@ pub struct RequestId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Ticket(pub u64);
 
-/// Monotonic time and wall time, as the driver read them. In milliseconds; `wall` since 1970.
+/// Monotonic time and wall time in milliseconds, as read by the driver. `wall` counts from 1970.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Now {
     pub mono: u64,
     pub wall: u64,
 }
 
-/// A task's number. Numbers ascend over the whole cluster and are never reused. Users see a task as `service.number`.
+/// A task's number. Numbers are assigned in ascending order across the whole cluster, and are never reused. Users see a task as
+/// `service.number`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(transparent)]
 pub struct TaskNumber(#[n(0)] pub u64);

@@ -4,7 +4,7 @@ use super::{digest::Digest, project::Project};
 use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// A pushed image in the replicated state, which stores it under its full name. Every manager has its files.
+/// The record of a pushed image. The replicated state stores it under the image's full name. Every manager has the image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PushedImage {
     /// The digest of its index or manifest.
@@ -25,7 +25,7 @@ pub fn full_name(name: &str) -> String {
     }
     let short = name.strip_prefix("docker.io/").unwrap_or(name);
     let short = short.strip_prefix("library/").unwrap_or(short);
-    // A colon before the last part belongs to the port of a registry.
+    // Only a colon after the last `/` starts a tag. An earlier colon precedes the port of a registry.
     match short.rsplit('/').next().is_some_and(|last| last.contains(':')) {
         true => short.into(),
         false => format!("{short}:latest"),

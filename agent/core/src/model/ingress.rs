@@ -17,7 +17,8 @@ pub struct IngressTable {
     pub routes: Vec<Route>,
     #[n(1)]
     pub certificates: Vec<ServedCertificate>,
-    /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01 challenge (RFC 8555, 8.3). Empty: none.
+    /// The thumbprint of the cluster's ACME account key. It lets any node answer any http-01 challenge (RFC 8555, 8.3). Empty if there is
+    /// no account yet.
     #[n(2)]
     pub thumbprint: String,
 }
@@ -33,10 +34,10 @@ pub struct Route {
     /// The port that the service declares.
     #[n(2)]
     pub port: u16,
-    /// Set if `name` is not the service's first public name. The node then redirects visitors to this first name.
+    /// Set if `name` is not the service's first public name. The node then redirects visitors to the first name, which this field holds.
     #[n(3)]
     pub redirect: Option<PublicName>,
-    /// The accepted logins, one `user:password` per line. Empty: the secret is not set, so no visitor may pass.
+    /// The accepted logins, one `user:password` per line. Empty if the secret is not set; all visitors are then refused.
     #[n(4)]
     pub logins: Option<SecretValue>,
     /// How long the service may take to begin its answer.

@@ -1,4 +1,4 @@
-//! A machine from a provider, before it is a node and while it is one.
+//! Instances: machines from a provider, both before and after they join the cluster as nodes.
 
 use super::ids::{NodeId, OperationId};
 use alloc::{collections::BTreeMap, string::String};
@@ -6,7 +6,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct InstanceRecord {
-    /// The decision to launch the instance.
+    /// Identifies the decision to launch the instance.
     #[n(0)]
     pub operation: OperationId,
     /// Ascending, never reused; names and addresses are derived from it. The bootstrap instance is 1.
@@ -32,7 +32,7 @@ pub struct InstanceRecord {
     /// When `state` last changed.
     #[n(9)]
     pub since_ms: u64,
-    /// The parameters of its launch, fixed when the launch is decided, so that every leader that repeats the launch sends the same request.
+    /// The launch parameters. They are fixed when the launch is decided, so that any leader that repeats the launch sends the same request.
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
@@ -95,13 +95,13 @@ impl InstanceDesired {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndReason {
-    /// A user or a script asked for fewer nodes than there are machines.
+    /// There are more machines than the number of nodes that a user or a script asked for.
     #[n(0)]
     TooMany,
     /// Its node was lost for longer than `replace_after`.
     #[n(1)]
     Lost,
-    /// No node joined from it within `replace_after`.
+    /// The machine did not join the cluster within `replace_after`.
     #[n(2)]
     NeverJoined,
 }
@@ -113,7 +113,7 @@ pub struct InstanceSeen {
     pub operation: Option<OperationId>,
     pub address: String,
     pub state: InstanceState,
-    /// The address for clients outside of the provider's network, `host:port`; empty if there is only `address`.
+    /// The address for clients outside of the provider's network, `host:port`; empty if the machine has no address other than `address`.
     pub public_address: String,
     /// The machine's memory in bytes; `None` if the provider does not report it.
     pub memory: Option<u64>,
@@ -124,11 +124,11 @@ pub struct InstanceSeen {
 pub struct Attached {
     /// The instance that has the address.
     pub id: String,
-    /// The address with the nodes' port, `host:port`.
+    /// The public address together with the port that nodes listen on, as `host:port`.
     pub address: String,
 }
 
-/// The part of the status that is about the provider. Only the leader fills it.
+/// The part of the status that is about the provider. Only the leader fills it in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProviderView {
     /// The parameters of future launches.
@@ -139,9 +139,9 @@ pub struct ProviderView {
     pub node_addresses: BTreeMap<NodeId, String>,
 }
 
-/// The launch parameters that the logic knows. Only the provider's driver uses the others.
+/// The names of the launch parameters that the logic interprets. All other parameters are used only by the provider's driver.
 pub mod parameter {
-    /// Addresses of the managers that the new node contacts to join the cluster, separated by commas. The leader sets them when it decides
+    /// Comma-separated addresses of the managers that the new node contacts to join the cluster. The leader sets them when it decides
     /// on the launch.
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.

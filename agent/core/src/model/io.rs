@@ -24,7 +24,8 @@ use alloc::{string::String, sync::Arc, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// What a node's clocks show when it sends a message. 0: unknown, or not sent by an older build.
+/// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that the sender is an older build that omits
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
     /// The node's wall clock.
@@ -45,14 +46,14 @@ pub struct DiskFacts {
     pub free: Option<u64>,
 }
 
-/// Why other nodes cannot connect to a node, although it can connect to them.
+/// Why other nodes cannot connect to a node that is able to connect to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// No connection to its address can be made.
     NoConnection,
     /// Another node, or another program, answers at its address.
     OtherNode,
-    /// Small requests pass, but large ones do not.
+    /// Small requests get through, but large ones do not.
     LargePackets,
 }
 
@@ -180,16 +181,16 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member has answered this node's report with the addresses of all members, because it knows no leader.
+    /// A member that knows no leader has answered this node's report with the addresses of all members.
     MembersNamed(Vec<ManagerAddress>),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
     /// comes before `ReportAnswered`.
     Doubled(Option<NodeId>),
-    /// The driver has read the lists of seeds. While this node knows no manager, it also sends its reports to these addresses.
+    /// The driver has read the lists of seeds. As long as this node knows no manager, it also sends its reports to these addresses.
     Seeds(Vec<ManagerAddress>),
-    /// The status of this node's certificates: at the start of the process, and after each change.
+    /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
     /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
@@ -217,7 +218,7 @@ pub enum Input {
     ReloadScript,
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
-    /// Like `Shutdown`, but this process then executes another version of the program, so tasks always keep running.
+    /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
     Restart,
     /// The program that ran on trial was confirmed (`model/program.rs`).
     Confirmed,
@@ -251,7 +252,7 @@ pub enum Effect {
         number: u64,
         batch: Batch,
     },
-    /// Raft messages for a member, over the connection to its node. The driver may drop them; then it should send `Unreachable`.
+    /// Send Raft messages to a member, over the connection to its node. The driver may drop them, and should then send `Unreachable`.
     Send {
         node: NodeId,
         address: String,
@@ -319,8 +320,8 @@ pub enum Effect {
         id: u64,
         call: DnsCall,
     },
-    /// Report to the leader that this node is alive. If the leader is unknown, send it to the addresses in `try_in_order`, one after the
-    /// other, until one answers.
+    /// Report to the leader that this node is alive. If the leader is unknown, send the report to the addresses in `try_in_order`, one
+    /// after the other, until one answers.
     Report {
         report: Report,
         try_in_order: Vec<ManagerAddress>,
@@ -332,7 +333,7 @@ pub enum Effect {
         index: u64,
         access: Option<Arc<Access>>,
     },
-    /// Save the keyring file, or delete it (`None`), before the answer to AddMember/RemoveMember is sent.
+    /// Save the keyring file, or delete it (`None`). This must finish before the answer to `AddMember` or `RemoveMember` is sent.
     Keyring(Option<Keyring>),
     /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
     Assignment(Orders),
@@ -355,8 +356,8 @@ pub enum Effect {
         id: u64,
         call: ScriptCall,
     },
-    /// End the executors of running script calls, because their answers are no longer needed. `project`: only the calls of this project
-    /// end, because its modules changed. `None`: all calls end, because this node no longer leads.
+    /// End the executors of running script calls, because their answers are no longer needed. If `project` is set, only that project's
+    /// calls end, because its modules changed. If it is `None`, all calls end, because this node no longer leads.
     ScriptEnd {
         project: Option<Project>,
     },
@@ -365,7 +366,7 @@ pub enum Effect {
         level: Level,
         text: String,
     },
-    /// End the process with this reason. `failed` → exit code 2.
+    /// End the process for the reason in `why`. If `failed` is set, the exit code is 2.
     Stop {
         failed: bool,
         why: String,
@@ -406,7 +407,7 @@ pub enum Level {
 /// One durable transaction. Applied in this order: seat, snapshot, entries, hard state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave it.
+    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
     pub seat: Option<Seat>,
     /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).
     pub snapshot: Option<SnapshotRecord>,
@@ -429,7 +430,7 @@ pub struct SnapshotRecord {
     /// Opaque metadata (term, ConfState).
     pub meta: Vec<u8>,
     pub data: Arc<Vec<u8>>,
-    /// The snapshot came from a leader: all stored entries are void, whatever their index.
+    /// True if the snapshot came from a leader. All stored entries are then invalid, whatever their index.
     pub reset_log: bool,
 }
 
@@ -449,8 +450,8 @@ pub struct Restored {
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// The cluster's private keys, which only voters and learners have. They are in a file of mode 0600, never in a log or snapshot, and are
-/// never printed.
+/// The cluster's private keys, which only voters and learners have. The keys are stored in a file with mode 0600. They never appear in a
+/// log or snapshot, and are never printed.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Keyring {
     /// PKCS#8 DER of the CA's key.

@@ -1,17 +1,17 @@
 //! Leases for the volume option `on_loss`. A lease is a time-limited permission from the leader to run a task. If the cluster may restore a
 //! task's volumes on another node, the task runs only while its node has a lease.
 //!
-//! The node measures the lease from the moment at which it sent its request. The leader measures from a later moment, when it last heard
-//! from the node. So the lease ends first on the node. Both use their own monotonic clocks, which must run at about the same speed but need
-//! not show the same time. `docs/decisions/0015` has the reasons.
+//! The node measures the lease from the moment at which it sent its request. The leader measures it from a later moment: the last time it
+//! heard from the node. The lease therefore expires on the node before it expires on the leader. Both use their own monotonic clocks, which
+//! must run at about the same speed but need not show the same time. `docs/decisions/0015` has the reasons.
 
 use super::service::ServiceSpec;
 
-/// Why a task was stopped or not started, as text for the user. The supervisor recognizes this text, and starts the task when the node has
+/// Why a task was stopped or not started, as text for the user. The supervisor recognizes this text, and starts the task once the node has
 /// a new lease.
 pub const LAPSED: &str = "stopped because of `on_loss`: its node has not reached the leader in time";
 
-/// The length of a task's lease in milliseconds. After this time, the cluster may restore its volumes on another node.
+/// The length of a task's lease in milliseconds. After this time, the cluster may restore the task's volumes on another node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Lease(pub u64);
 

@@ -1,9 +1,9 @@
-//! All limits in one place. They bound every size, queue length and duration that outside input could increase. The names contain the
-//! units: bytes, milliseconds, or the things that are counted.
+//! All limits in one place. They bound every size, queue length and duration that outside input could increase. Each name includes its
+//! unit: bytes, milliseconds, or the things that are counted.
 
 /// The length of one Raft tick.
 pub const TICK_MS: u64 = 50;
-/// A node that was silent for this long is lost (unless its provider reports "stopped" earlier).
+/// A node counts as lost once it has been silent for this long, or sooner if its provider reports it as stopped.
 pub const LOST_AFTER_MS: u64 = 5_000;
 /// Once a node has been silent for this long, the provider is asked whether the node's process is hung.
 pub const HANGS_AFTER_MS: u64 = 10_000;
@@ -14,11 +14,11 @@ pub const SWAP_AFTER_MS: u64 = 60_000;
 pub const JOIN_EXPIRES_AFTER_MS: u64 = 600_000;
 /// A node must report the same memory size for this long before that size is taken into account when choosing managers.
 pub const CLAIM_WAITS_MS: u64 = 600_000;
-/// If a daemon gets no answer from a manager for this long after its start, it follows the last orders that it stored.
+/// If no manager has answered a daemon this long after it started, the daemon follows the last orders that it stored.
 pub const ALONE_AFTER_MS: u64 = 30_000;
 /// How long nodes can still return to the previous program, once every node runs the newer build.
 pub const OLDER_PROGRAMS_MS: u64 = 3_600_000;
-/// Clocks that differ by at most this much count as equal, because a message may be delayed by about as much.
+/// Clocks that differ by at most this much count as equal, because a message can take about this long to arrive.
 pub const CLOCK_TOLERANCE_MS: u64 = 10_000;
 /// The cluster's time is set back once it has been ahead of most voters' clocks for this long.
 pub const SET_BACK_AFTER_MS: u64 = 60_000;
@@ -31,7 +31,7 @@ pub const REPORT_INTERVAL_MS: u64 = 1_000;
 
 /// Maximum size of the uncompacted log in memory; a peer that is further behind gets a snapshot.
 pub const LOG_BYTES_MAX: usize = 512 * 1024;
-/// Entries that are kept from before the snapshot, so that a peer that was absent briefly does not need the snapshot.
+/// Number of log entries from before the snapshot that are kept, so that a peer that was briefly absent does not need the snapshot.
 pub const LOG_ENTRIES_KEPT: u64 = 64;
 /// Maximum size of one encoded command.
 pub const COMMAND_BYTES_MAX: usize = 320 * 1024;
@@ -65,9 +65,9 @@ pub const LAUNCH_WAIT_MS_MAX: u64 = 300_000;
 pub const SPOT_REFUSED_FOR_MS: u64 = 3_600_000;
 pub const REMOVED_NODES_KEPT: usize = 256;
 pub const TOKENS_MAX: usize = 64;
-/// Maximum number of administrators whose certificate has not expired.
+/// Maximum number of administrators with an unexpired certificate.
 pub const ADMINS_MAX: usize = 64;
-/// Number of revoked administrators that are remembered, so that their keys are not listed again.
+/// Number of revoked administrators that are remembered, so that their keys cannot be added to the list again.
 pub const ADMINS_REVOKED_KEPT: usize = 64;
 pub const EVENTS_KEPT: usize = 256;
 pub const EVENT_TEXT_BYTES_MAX: usize = 256;
@@ -91,12 +91,12 @@ pub const SECRETS_BYTES_MAX: usize = 128 * 1024;
 /// Maximum number of clients whose last answers are remembered. A further client gets Busy until another client's answers are old enough to
 /// be forgotten.
 pub const CLIENTS_MAX: usize = 2048;
-/// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that was silent for longest.
+/// The value of `CLIENTS_MAX` before kind 6, when a new client replaced the client that had been silent the longest.
 pub const CLIENTS_MAX_BEFORE: usize = 256;
 pub const ANSWERS_PER_CLIENT_MAX: usize = 8;
-/// The state remembers an answer for at least this long. A client repeats its request for less than half of this time.
+/// The state remembers an answer for at least this long. A client stops retrying its request before half of this time has passed.
 pub const ANSWERS_KEPT_MS: u64 = 60_000;
-/// Maximum length of the text of a refusal, as it is answered and remembered.
+/// Maximum length of a refusal's text, both in the answer and in the state.
 pub const REFUSAL_TEXT_BYTES_MAX: usize = 512;
 
 /// Maximum number of requests that wait until their entry is applied; a further request gets Busy.
@@ -113,7 +113,7 @@ pub const ADMIN_CERTIFICATE_TTL_MS: u64 = 365 * 24 * 3_600_000;
 /// A launch that is older than this is never repeated: the leader looks for a machine with its tag instead.
 pub const LAUNCH_RETRY_MAX_MS: u64 = 12 * 3_600_000;
 
-/// Maximum size of one program (`discod`). A program has about 8 MB, or up to ten times as much with debug information.
+/// Maximum size of one program (`discod`). A typical program is about 8 MB, or up to ten times that with debug information.
 pub const PROGRAM_BYTES_MAX: u64 = 256 * 1024 * 1024;
 /// Maximum number of downloads of the program that a node serves at once, and the maximum time for each download.
 pub const ARTIFACT_FETCHES_MAX: usize = 4;
@@ -153,14 +153,14 @@ pub const SCRIPT_CONFIGURE_MS_MAX: u64 = 30_000;
 pub const SCRIPT_HOOK_MS_MAX: u64 = 300_000;
 /// Maximum size of the output of `disco eval`.
 pub const SCRIPT_PRINTED_BYTES_MAX: usize = 128 * 1024;
-/// An executor without work ends after this long.
+/// An executor exits after it has been idle for this long.
 pub const SCRIPT_IDLE_MS: u64 = 5_000;
 pub const SCRIPT_CONSOLE_LINES_PER_SECOND_MAX: usize = 200;
 /// Maximum size of the output of one hook.
 pub const SCRIPT_CONSOLE_BYTES_MAX: usize = 1024 * 1024;
 pub const SCRIPT_CONSOLE_LINE_BYTES_MAX: usize = 8 * 1024;
 pub const SCRIPT_TIMERS_MAX: usize = 1024;
-/// Maximum number of a script's pending calls to the host, fetches and external commands.
+/// Maximum number of a script's pending requests: fetches, external commands and calls to the host.
 pub const SCRIPT_REQUESTS_MAX: usize = 256;
 pub const FETCHES_MAX: usize = 8;
 pub const FETCH_BODY_BYTES_MAX: usize = 1024 * 1024;
@@ -186,8 +186,8 @@ pub const SCRIPT_LOG_LINES_PER_SECOND: u64 = 20;
 /// Maximum size of the daemon's own log file. Above this size, only the newest eighth is kept.
 pub const LOG_FILE_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// Maximum number of projects of a cluster, including the first one. A project whose hooks run for a long time has a script executor of its
-/// own.
+/// Maximum number of projects of a cluster, including the first one. Each project whose hooks run for a long time needs a script executor
+/// of its own.
 pub const PROJECTS_MAX: usize = 16;
 /// Scripts run one at a time. If one takes longer than this, the next project's script starts in parallel.
 pub const SCRIPT_TURN_MS: u64 = 250;
@@ -197,7 +197,7 @@ pub const SERVICE_USERS_KEPT: usize = 4 * SERVICES_MAX;
 pub const TASKS_MAX: usize = 1024;
 /// Maximum number of tasks on one node.
 pub const TASKS_PER_NODE_MAX: usize = 256;
-/// Maximum size of all orders for one node together, approximately.
+/// Approximate limit on the total size of one node's orders.
 pub const ORDERS_BYTES_MAX: usize = 256 * 1024;
 pub const COMMAND_ARGUMENTS_MAX: usize = 128;
 /// Maximum number of connections that one node forwards for links and public ports at the same time.
@@ -207,17 +207,17 @@ pub const LINKS_PER_SERVICE_MAX: usize = 64;
 pub const LISTENING_PORTS_MAX: usize = 32;
 /// Maximum number of certificates that the cluster keeps, including those of names that are not public any more.
 pub const CERTIFICATES_MAX: usize = 128;
-/// Maximum number of names whose DNS records the cluster sets, including those that it must still remove.
+/// Maximum number of names whose DNS records the cluster sets, including names whose records it has yet to remove.
 pub const DNS_NAMES_MAX: usize = 128;
 /// Maximum size of one certificate chain, as PEM.
 pub const CERTIFICATE_CHAIN_BYTES_MAX: usize = 16 * 1024;
-/// A certificate that the user supplied is reported as a problem when it expires within this time, or within a third of its life if that is
-/// shorter.
+/// A certificate that the user supplied is reported as a problem when it expires within this time, or within a third of its lifetime if
+/// that is shorter.
 pub const CERTIFICATE_ENDS_SOON_MS: u64 = 21 * 24 * 3_600_000;
-/// A certificate with a shorter lifetime is refused. Otherwise, a faulty authority would get orders again and again.
+/// A certificate with a shorter lifetime is refused. Otherwise, the cluster would keep ordering certificates from a faulty authority.
 pub const CERTIFICATE_LIFE_MS_MIN: u64 = 10_000;
-/// How often an authority may be asked to issue a certificate for the same name within `CERTIFICATES_COUNTED_MS`, or within the life of the
-/// last certificate if that is shorter. Let's Encrypt allows five a week.
+/// How many times an authority may be asked for a certificate for the same name within `CERTIFICATES_COUNTED_MS`, or within the lifetime of
+/// the last certificate if that is shorter. Let's Encrypt allows five a week.
 pub const CERTIFICATES_PER_NAME_MAX: usize = 2;
 pub const CERTIFICATES_COUNTED_MS: u64 = 7 * 24 * 3_600_000;
 /// How long to wait after the first failed order for a name, the second one, and so on.
@@ -236,7 +236,7 @@ pub const PUBLIC_NAMES_MAX: usize = 256;
 pub const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub const PUBLIC_PATH_BYTES_MAX: usize = 256;
 /// Limits for the connections of visitors to one node: the total number, and the number from one address. Once `VISITORS_IDLE_MAX` is
-/// reached, each new connection closes the connection that has been idle the longest.
+/// reached, the node closes the longest-idle connection whenever a new one arrives.
 pub const VISITORS_MAX: usize = 2048;
 pub const VISITORS_PER_ADDRESS_MAX: usize = 128;
 pub const VISITORS_IDLE_MAX: usize = 96;
@@ -248,7 +248,7 @@ pub const REQUESTS_PER_VISITOR_MAX: u32 = 8;
 pub const ANSWER_PIECE_BYTES: usize = 16 * 1024;
 /// Number of idle connections that a node keeps to each task of a public service.
 pub const TASK_CONNECTIONS_KEPT: usize = 16;
-/// Number of recent requests of visitors that a node remembers, for all public services together.
+/// Number of recent visitor requests that a node remembers, for all public services together.
 pub const REQUESTS_KEPT: usize = 1_000;
 /// How many characters of a request's path the node remembers.
 pub const REQUEST_PATH_CHARS_MAX: usize = 200;
@@ -259,8 +259,8 @@ pub const MOUNTS_MAX: usize = 64;
 pub const VOLUMES_PER_SERVICE_MAX: usize = 16;
 /// Maximum number of volumes of all projects together.
 pub const VOLUMES_MAX: usize = 256;
-/// The range of a volume's `size`. At the minimum, ext4 needs a third of the volume for itself. The maximum exists because a file on ext4
-/// must be smaller than 16 TiB.
+/// The range of a volume's `size`. At the smallest size, ext4 takes up a third of the volume for its own use. The maximum exists because a
+/// file on ext4 must be smaller than 16 TiB.
 pub const VOLUME_BYTES_MIN: u64 = 16 << 20;
 pub const VOLUME_BYTES_MAX: u64 = 15 << 40;
 /// Maximum number of repositories in the cluster. A repository is a folder with the copies of one volume.
@@ -269,7 +269,7 @@ pub const REPOSITORIES_MAX: usize = 2 * VOLUMES_MAX;
 /// repositories is deleted.
 pub const REPOSITORIES_PER_VOLUME_MAX: usize = 2;
 /// Copies go into the same repository for this long, and then into a new one. The space of old copies is freed only when their whole
-/// repository is deleted. `keep` in cluster.js overrides this duration, within the two limits below.
+/// repository is deleted. `keep` in cluster.js overrides this duration, and must lie between the two limits below.
 pub const COPIES_KEPT_MS: u64 = 60 * 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MIN: u64 = 24 * 3_600_000;
 pub const COPIES_KEPT_MS_MAX: u64 = 366 * 24 * 3_600_000;
@@ -283,7 +283,7 @@ pub const COPY_PAUSE_MS: u64 = 10_000;
 /// The longest `backup.pause`, and the shortest `backup.every`.
 pub const COPY_PAUSE_MS_MAX: u64 = 300_000;
 pub const COPY_EVERY_MS_MIN: u64 = 900_000;
-/// The default and the minimum of `rate` in cluster.js, which limits the bytes that a copy transfers per second.
+/// The default and minimum values for `rate` in cluster.js, which limits the bytes that a copy transfers per second.
 pub const COPY_RATE: u64 = 20 << 20;
 pub const COPY_RATE_MIN: u64 = 64 << 10;
 /// Maximum length of a node's time zone rule.
@@ -336,8 +336,8 @@ pub const LAYER_ENTRIES_MAX: u64 = 4_000_000;
 pub const LAYER_DEPTH_MAX: usize = 256;
 /// Maximum size of the names and attributes of one file in an archive.
 pub const ARCHIVE_HEADER_BYTES_MAX: usize = 256 * 1024;
-/// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free, within the two bounds below. The reason is that a node with a
-/// full disk cannot write its copy of the replicated log.
+/// Images and imported data must leave 1/`DISK_PART_LEFT` of the disk free. That amount is clamped to the two bounds below. The reserve is
+/// needed because a node with a full disk cannot write its copy of the replicated log.
 pub const DISK_PART_LEFT: u64 = 20;
 pub const DISK_BYTES_LEFT_MIN: u64 = 64 * 1024 * 1024;
 pub const DISK_BYTES_LEFT_MAX: u64 = 2 * 1024 * 1024 * 1024;
@@ -353,7 +353,7 @@ pub const IMAGES_PUSHED_MAX: usize = 256;
 pub const IMAGE_NAME_BYTES_MAX: usize = 512;
 /// A pushed image that no service needs is deleted after this long.
 pub const IMAGE_UNUSED_MS_MAX: u64 = 24 * 3_600_000;
-/// Maximum size of a file or folder beside cluster.js that is sent to containers.
+/// Maximum size of one local file or folder (beside cluster.js) that is mounted into containers.
 pub const LOCAL_FILES_BYTES_MAX: u64 = 100 * 1024 * 1024;
 /// How many nodes are asked for an image before its registry is asked.
 pub const IMAGE_SOURCES_MAX: usize = 8;

@@ -23,7 +23,7 @@ pub struct LinkTable {
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
-    /// The public services for which this node accepts visitors. The `discod ingress` process asks for connections to them.
+    /// The public services for which this node accepts visitors. The `discod ingress` process requests connections to these services.
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
@@ -32,17 +32,18 @@ pub struct LinkTable {
     #[n(5)]
     #[cbor(default)]
     pub calls: BTreeMap<NodeId, String>,
-    /// Set only if other nodes cannot connect to this node. Names the relay through which it reaches other nodes with the same problem.
+    /// Set only if other nodes cannot connect to this node. Names the relay through which this node reaches other nodes that cannot accept
+    /// connections either.
     #[n(6)]
     #[cbor(default)]
     pub relay: Option<Relay>,
-    /// The nodes between which this node relays connections, because they cannot accept connections themselves. Empty for most nodes.
+    /// The nodes that use this node as their relay, because they cannot accept connections themselves. Empty for most nodes.
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
 }
 
-/// A node that relays connections between two nodes that can open connections but cannot accept them.
+/// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Relay {
     #[n(0)]
@@ -70,7 +71,7 @@ pub struct Link {
     /// The full name of the task's service.
     #[n(1)]
     pub service: String,
-    /// The host name by which the task calls the other service.
+    /// The host name that the task uses to connect to the other service.
     #[n(2)]
     pub name: String,
     /// The position of the link among the links of its task, in the order of their names. See [`link_address`].
@@ -87,7 +88,7 @@ pub struct Target {
     /// The tasks that take connections now.
     #[n(0)]
     pub endpoints: Vec<Endpoint>,
-    /// Something outside the cluster, like `10.0.0.9:5432`. Then there are no endpoints.
+    /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
     #[n(1)]
     pub external: Option<String>,
     /// The declared ports that visitors may reach.
@@ -116,7 +117,7 @@ pub struct Endpoint {
 /// A service that may connect to tasks of this node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Caller {
-    /// The full name of the calling service. Empty: visitors of a public port of `target`.
+    /// The full name of the calling service. Empty if the callers are visitors who use a public port of `target`.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -139,15 +140,16 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// The loopback address of a task's link with this index. All tasks with their own network use the same addresses, which exist only inside
-/// each task's network namespace.
+/// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,
+/// which exist only inside each task's network namespace.
 pub const fn link_address(index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 80, 0, index + 1)
 }
 
 /// The loopback address of a link if the task uses the node's network. In that network, the links of different tasks need different
-/// addresses. So the address is derived from the task's number. That number is unique in the whole cluster, so this works even if several
-/// nodes share one machine. Two tasks on one machine get the same address only if their numbers are equal in the lowest 13 bits.
+/// addresses. So the address is derived from the task's number. That number is unique in the whole cluster, which keeps the addresses apart
+/// even if several nodes share one machine. Two tasks on one machine get the same address only if their numbers are equal in the lowest 13
+/// bits.
 pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     let bits = ((task.0 & 0x1fff) as u32) << 7 | index as u32;
     let [_, second, third, fourth] = bits.to_be_bytes();
@@ -155,7 +157,7 @@ pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 96 | second, third, fourth)
 }
 
-/// Whether a link may have this name, which becomes a line of the task's /etc/hosts.
+/// Whether this is a valid name for a link. The name is written into the task's /etc/hosts.
 pub fn is_link_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
     !name.is_empty() && name.len() <= super::limits::NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"

@@ -1,8 +1,8 @@
 //! Files and folders beside cluster.js that are mounted into containers, like `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
 //! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of the packed
-//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. That is how `disco plan`, a new
-//! leader and a rollback all get exactly the files that belong to that version.
+//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a
+//! new leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
     container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, image_name},
@@ -34,7 +34,7 @@ pub struct WantedFiles {
     pub path: String,
     /// True if a container may write to the path. Such a folder becomes a volume.
     pub is_written: bool,
-    /// The folder's volume exists already, so its content is not needed.
+    /// True if the folder's volume already exists, so that the folder's content is not needed.
     pub has_volume: bool,
 }
 
@@ -79,7 +79,7 @@ impl FileList {
         self.0.iter().filter_map(image).collect()
     }
 
-    /// The text of the module.
+    /// Returns the list as the text of the module `LIST`.
     pub fn text(&self) -> String {
         let line = |(path, found): (&String, &Found)| match found {
             Found::File(Packed { image, layer }) => format!("file {image} {layer} {path}\n"),

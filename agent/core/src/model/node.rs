@@ -53,7 +53,7 @@ pub struct NodeRecord {
     /// When `state` last changed.
     #[n(14)]
     pub since_ms: u64,
-    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it may not be used again: the node must
+    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it must not be used again: the node must
     /// give it up and get a new one.
     #[n(15)]
     pub seated: bool,
@@ -109,7 +109,7 @@ pub const KIND_OF_DESCRIPTIONS: u32 = 7;
 /// because each leader tests its own connections.
 pub const UNREACHABLE: &str = "unreachable";
 
-/// The role that a node may have. A node with a `Worker` token never becomes a voter by itself.
+/// The role that a node is allowed to have. A node that joined with a `Worker` token becomes a voter only if an administrator promotes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
@@ -154,7 +154,7 @@ impl TaskUsers {
         }
     }
 
-    /// Returns `Unknown` for a word that this build does not know, because a newer build may send one.
+    /// Returns `Unknown` for any word that this build does not know. A newer build may send such words.
     pub fn parse(text: &str) -> TaskUsers {
         TaskUsers::ALL.into_iter().find(|users| users.as_str() == text).unwrap_or_default()
     }

@@ -1,12 +1,12 @@
-//! Problems, and the notices about them that the cluster posts to an address.
+//! Problems, and the notices about them that the cluster posts to a URL.
 
 use super::limits::NOTIFY_BYTES_MAX;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
-/// Something that is not as desired.
+/// A way in which the cluster differs from its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The subject, like `node n2 lost`. It stays the same as long as the problem lasts, while numbers and reasons in `text` may change.
+    /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers and reasons in `text` may change.
     pub about: String,
     /// One sentence for the user.
     pub text: String,
@@ -26,7 +26,7 @@ pub type Posted = BTreeMap<String, String>;
 pub struct Notice {
     pub url: String,
     pub cluster: String,
-    /// Nothing was posted to this address before.
+    /// True if nothing has been posted to this address before.
     pub is_first: bool,
     pub begun: Vec<Problem>,
     pub ended: Vec<Problem>,

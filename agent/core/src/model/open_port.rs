@@ -1,4 +1,4 @@
-//! The ports that visitors from anywhere must reach. On a cloud with a firewall, `disco` opens them.
+//! The ports that must be reachable for visitors from anywhere. On a cloud with a firewall, `disco` opens them.
 
 use super::service::ServiceSpec;
 use alloc::collections::BTreeSet;

@@ -29,7 +29,7 @@ pub struct Programs {
 pub struct Trial {
     #[n(0)]
     pub program: String,
-    /// The process exits after this many seconds unless the program has been confirmed.
+    /// The process exits after this many seconds, unless the program has been confirmed by then.
     #[n(1)]
     pub within_s: u32,
     #[n(2)]
@@ -54,7 +54,7 @@ pub struct Returned {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Start {
     pub program: String,
-    /// Set on a trial: the process must end after this time unless it is confirmed.
+    /// Set if the program is on trial. The process must end after this many seconds, unless the program is confirmed by then.
     pub within_s: Option<u32>,
 }
 
@@ -89,7 +89,7 @@ impl Programs {
         }
     }
 
-    /// The next start runs this program on trial.
+    /// Makes the next start run this program on trial.
     pub fn try_next(&mut self, program: &str, within_s: u32, before_knows: u32, returns: bool) {
         self.returned = None;
         self.trial = Some(Trial { program: program.to_string(), within_s, begun: false, before_knows, returns });
@@ -162,7 +162,7 @@ mod tests {
             assert_eq!(programs.before.as_deref(), before);
             assert!(programs.needs(next) && before.is_none_or(|before| programs.needs(before)) && programs.needs("one"));
         }
-        assert_eq!(programs.chosen, None, "the installed program runs again");
+        assert_eq!(programs.chosen, None, "the installed program should run again");
         assert!(!programs.needs("three"));
     }
 

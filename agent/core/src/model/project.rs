@@ -16,7 +16,7 @@ pub struct Project(#[n(0)] String);
 impl Project {
     pub const FIRST: Project = Project(String::new());
 
-    /// `/` and the empty text mean the first project. `None`: no project can have this name.
+    /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid project name.
     pub fn parse(text: &str) -> Option<Project> {
         match text {
             "" | "/" => Some(Project::FIRST),
@@ -93,7 +93,7 @@ impl Project {
     }
 }
 
-/// As users write it: `/` for the first project.
+/// Formats the name as users write it: `/` for the first project.
 impl fmt::Display for Project {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_first() { "/" } else { &self.0 })

@@ -18,7 +18,7 @@ pub const ANSWER_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Public {
-    /// At least one. Requests to the others are redirected to the first.
+    /// Never empty. Requests to any name but the first are redirected to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
     /// The name of a secret in the service's project. It holds one `user:password` per line, and visitors must log in with one of them.
@@ -117,7 +117,7 @@ impl PublicName {
     }
 }
 
-/// As in cluster.js.
+/// Formats the name as it is written in cluster.js.
 impl fmt::Display for PublicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.host.is_empty() { "true" } else { &self.host })?;

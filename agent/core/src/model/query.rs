@@ -38,7 +38,7 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A certificate that only allows applying this project.
+    /// A client whose certificate allows it only to apply this project.
     Deploy(Project),
     /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
@@ -68,14 +68,14 @@ pub enum Request {
         token: ShownToken,
         node: NodeId,
     },
-    /// Whether the holder of this token may fetch a program. This does not use up the token, and is never forwarded.
+    /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up the token.
     Fetch {
         token: ShownToken,
     },
     /// A node's report about itself.
     Report(Report),
-    /// What would change in a project if these modules were applied (path to source). With `None`, plans a rollback to the previous
-    /// modules. The leader runs `configure` and records its calls without carrying them out.
+    /// What would change in a project if these modules were applied. `modules` maps each path to its source code. With `None`, plans a
+    /// rollback to the previous modules. The leader runs `configure` and records its calls without carrying them out.
     Plan {
         project: Project,
         modules: Option<BTreeMap<String, String>>,
@@ -90,7 +90,8 @@ pub enum Request {
     Recover {
         lost: Vec<NodeId>,
     },
-    /// The cluster's own backup, from this manager's copy of the state. That copy must include the log entry `index`. Never forwarded.
+    /// Asks for the cluster's own backup, made from this manager's copy of the state. That copy must include the log entry `index`. Never
+    /// forwarded.
     Backup {
         index: u64,
     },
@@ -119,7 +120,7 @@ pub enum Op {
     /// A command that enters the log unchanged. `Command::topic` decides which clients may request it. Most commands may be proposed only
     /// by the leader.
     Command(Command),
-    /// The leader makes the token.
+    /// Creates a join token. The leader generates it.
     TokenCreate {
         role: Role,
         ttl_ms: u64,
@@ -127,19 +128,19 @@ pub enum Op {
         /// See `TokenRecord::labels`.
         labels: Option<TokenLabels>,
     },
-    /// Node id or name, which the leader looks up.
+    /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
     /// Node id or name.
     NodeDrain { node: String, drain: bool },
     /// Node id or name: promotes the node to a manager, or demotes it.
     NodePrefer { node: String, role: Role },
-    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader gives them to
-    /// all managers first.
+    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader first sends
+    /// the keys to all managers.
     CaRotate(Box<NextKeys>),
     /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides which kinds to
     /// allow.
     UpgradeFinish,
-    /// The leader encrypts the value.
+    /// Sets a secret. The leader encrypts the value.
     SecretSet { project: Project, name: String, value: SecretValue },
 }
 
@@ -199,13 +200,13 @@ pub enum Answer {
         index: u64,
         view: View,
     },
-    /// The client must send its request to `leader`. If that is the node that sent this answer, it has only just begun to lead, and the
-    /// client must ask it again.
+    /// The client must send its request to `leader`. `leader` may be the node that sent this answer, if it has only just begun to lead. The
+    /// client must then ask it again.
     AskLeader {
         leader: NodeId,
         address: String,
     },
-    /// The node was admitted: sign a certificate for its key with these times.
+    /// The node was admitted: sign a certificate for its key, using the time stamp in the `Admission`.
     Joined(Admission),
     Reported {
         leader: NodeId,
@@ -215,20 +216,20 @@ pub enum Answer {
         /// The tasks that the reporting node must run or stop.
         orders: Box<Orders>,
         authorities: Authorities,
-        /// The reported Raft seat, if it has left the group: the node must give it up.
+        /// The Raft seat that the node reported, if that seat is no longer in the group. The node must then give the seat up.
         leave_seat: Option<MemberId>,
-        /// The leader cannot connect to the node. So the node must open connections to the managers, over which they can send their
-        /// requests.
+        /// The leader cannot connect to the node. The node must therefore connect to the managers, which then send their requests over
+        /// these connections.
         calls_back: bool,
         log: LogFacts,
     },
-    /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. A report
-    /// that comes from a leader always gets this answer, but without addresses.
+    /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. If the
+    /// reporting node is itself a leader, it always gets this answer, but without addresses.
     Leaderless {
         members: Vec<Peer>,
         log: LogFacts,
     },
-    /// What applying those modules would change, and the script's error if there is one.
+    /// What applying the modules in `Request::Plan` would change, and the script's error if there is one.
     Planned {
         changes: Vec<PlannedChange>,
         users: Vec<UserChange>,
@@ -270,7 +271,7 @@ pub enum Answer {
 /// Where a node can get an image without a registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageSources {
-    /// Other nodes that may have it, with their addresses.
+    /// Other nodes that may have the image, with their addresses.
     pub nodes: Vec<(NodeId, String)>,
     /// Whether `nodes` lists all nodes that have the image. If not, it lists only managers, which can name further nodes.
     pub is_complete: bool,
@@ -306,7 +307,7 @@ pub enum Written {
         token: String,
     },
     Existed(bool),
-    /// Sign the certificate with this time.
+    /// The driver must now sign the administrator's certificate, using `stamp_ms` as the time of issue.
     AdminIssued {
         name: String,
         stamp_ms: u64,
@@ -340,7 +341,7 @@ pub enum View {
     Tokens(Vec<TokenRecord>),
     Events(Vec<Event>),
     Member(MemberView),
-    /// `None`: the cluster keeps no list until its upgrade is finished.
+    /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
 }
@@ -375,9 +376,9 @@ pub struct StatusView {
     /// The first project comes first.
     pub projects: Vec<ProjectView>,
     pub rotation: Option<RotationView>,
-    /// The nodes whose clocks are wrong, as the leader measures it.
+    /// The nodes whose clocks are wrong, according to the leader's measurements.
     pub wrong_clocks: Vec<WrongClock>,
-    /// Which users the tasks of each node run as, as far as this leader knows.
+    /// For each node, the Unix users that its tasks run as, as far as this leader knows.
     pub task_users: BTreeMap<NodeId, TaskUsers>,
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
@@ -420,7 +421,8 @@ pub struct ProjectView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceView {
     pub record: ServiceRecord,
-    /// Copies wanted now (a number set by hand overrides the spec's; `every-node` counts nodes).
+    /// The number of copies wanted now. A number set by hand overrides the one in the spec. For `every-node`, this is the number of
+    /// eligible nodes.
     pub desired: u32,
     pub tasks: Vec<TaskRecord>,
     /// Why copies are missing, one sentence each.
@@ -445,7 +447,7 @@ pub struct UserChange {
     pub subject: String,
     /// What changes, and after which step, as text for the user.
     pub detail: String,
-    /// The files mentioned in the service's declaration. Its new user may be unable to use them.
+    /// The files mentioned in the service's declaration. The new Unix user may be unable to access them.
     pub paths: Vec<String>,
 }
 
@@ -465,7 +467,7 @@ pub struct MemberView {
     pub kinds_allowed: u32,
 }
 
-/// A launch for the provider driver. For the same operation the request is always the same, whichever leader repeats it.
+/// Asks the provider driver to launch a machine. For the same operation the request is always the same, whichever leader repeats it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchRequest {
     pub operation: OperationId,
@@ -475,7 +477,7 @@ pub struct LaunchRequest {
     pub ca: Vec<u8>,
     /// The launch token `DISCO1-…`. It is derived from the keyring, valid for one join, and never logged.
     pub token: String,
-    /// Addresses of managers that the new node may ask.
+    /// Addresses of managers that the new node can contact to join.
     pub seeds: Vec<String>,
     pub parameters: alloc::collections::BTreeMap<String, String>,
 }

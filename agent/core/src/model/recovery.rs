@@ -11,8 +11,8 @@ pub struct Survivor<Id> {
 
 /// Chooses the node that must continue. Returns its index in `survivors`, and the managers that count as lost.
 ///
-/// Among the logs with the newest term, the longest one contains every acknowledged entry that any survivor has. Raft uses the same rule to
-/// vote. A node that answers is not lost, even if other nodes cannot reach it.
+/// Among the logs with the newest term, the longest one wins, because it contains every acknowledged entry that any survivor has. Raft uses
+/// the same rule to vote. A node that answers is not lost, even if other nodes cannot reach it.
 pub fn find_survivor<Id: Clone + PartialEq>(survivors: &[Survivor<Id>]) -> Option<(usize, Vec<Id>)> {
     let (place, newest) = survivors.iter().enumerate().max_by_key(|(_, s)| (s.last_term, s.last_index))?;
     let lost = newest.missing.iter().filter(|id| !survivors.iter().any(|s| s.node == **id)).cloned().collect();

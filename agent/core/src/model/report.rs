@@ -1,5 +1,5 @@
-//! The report that a node sends to the leader about itself and its tasks. Also defines the addresses to which the report goes, and the
-//! facts about the Raft log that the answers contain.
+//! The report that a node sends to the leader about itself and its tasks. Also defines the addresses to which the report goes, and what the
+//! answers say about the Raft log.
 
 use super::{
     authority::CertificateStatus,
@@ -26,17 +26,18 @@ pub struct Report {
     /// A moving average of how long the node waited for its reports to be answered, in milliseconds; `None` before the first answer.
     pub round_trip_ms: Option<u32>,
     pub certificate_status: CertificateStatus,
-    /// What the node's wall clock shows; 0: an older build does not send it.
+    /// What the node's wall clock shows. Older builds do not send this field, in which case it is 0.
     pub wall_ms: u64,
     pub task_users: TaskUsers,
-    /// The rule of the machine's time zone (see `Zone::parse`); empty: UTC.
+    /// The rule of the machine's time zone (see `Zone::parse`). An empty string means UTC.
     pub time_zone: String,
-    /// The name in the node's configuration; empty: an older build does not send it.
+    /// The name in the node's configuration. Older builds do not send this field, in which case it is empty.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Addresses of managers to which the node has just failed to send this report. The driver fills this.
+    /// Addresses of managers to which the node has just failed to send this report. The driver fills this in.
     pub unreached: Vec<String>,
-    /// The highest log index that the node has applied, or for which it has received orders; 0: an older build does not send it.
+    /// The highest log index that the node has applied, or for which it has received orders. Older builds do not send this field, in which
+    /// case it is 0.
     pub applied: u64,
     /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
     pub leads: bool,
@@ -72,8 +73,8 @@ pub struct LogFacts {
     pub leads: bool,
 }
 
-/// The address of a manager, and the id of that node if it is known. Every node has a certificate of the cluster, so a certificate does not
-/// prove that a node is the wanted manager. The node that answers at the address is trusted only if it has this id.
+/// The address of a manager, and the id of that node if it is known. Every node has a certificate from the cluster's CA, so a certificate
+/// alone does not prove that a node is the intended manager. The node that answers at the address is trusted only if it has this id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerAddress {
     pub node: Option<NodeId>,

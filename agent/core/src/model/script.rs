@@ -17,7 +17,7 @@ pub struct ModuleSet {
     pub version: u64,
     #[n(1)]
     pub pushed_ms: u64,
-    /// The source of each module, by its path inside the folder. The script begins with `cluster.js`.
+    /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
     #[n(2)]
     pub files: BTreeMap<String, String>,
 }
@@ -65,7 +65,7 @@ impl ScriptRecord {
     }
 }
 
-/// What a project's `configure` declared. The daemon records the calls of `configure` without carrying them out.
+/// What a project's `configure` declared. The daemon records the calls that `configure` makes, without carrying them out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Declaration {
     #[n(0)]
@@ -96,20 +96,20 @@ impl Declaration {
         containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
     }
 
-    /// The images that `disco apply` builds from files and folders beside cluster.js, named as in cluster.js.
+    /// The images that `disco apply` builds from files and folders beside cluster.js. The names are as written in cluster.js.
     pub fn local_images(&self) -> BTreeSet<String> {
         let names = self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
         names.filter(|name| name.starts_with("./")).cloned().collect()
     }
 
-    /// The files and folders beside cluster.js whose content is missing from the declaration, named as in cluster.js.
+    /// The local files and folders (those beside cluster.js) whose content the declaration lacks. The names are as written in cluster.js.
     pub fn missing_files(&self) -> BTreeSet<String> {
         let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service whose
-    /// volumes have `on_loss`.
+    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service that
+    /// has a volume with the `on_loss` option.
     pub fn with_full_names(self, project: &Project) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
@@ -169,8 +169,8 @@ pub struct KnownImages {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// Runs init() and configure(), and records their calls without carrying them out. The report contains `ScriptReport::declared` and the
-    /// registrations.
+    /// Runs init() and configure(), and records the calls that they make without carrying those out. The report contains
+    /// `ScriptReport::declared` and the registrations.
     Configure,
     Leader,
     Follower,
@@ -189,7 +189,7 @@ pub enum Hook {
 pub struct ScriptReport {
     pub declared: Option<Declaration>,
     pub registrations: Vec<Registration>,
-    /// Numbers of the `every` timers whose `stop()` was called: they end with this call.
+    /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
     pub stopped: Vec<u32>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,

@@ -8,7 +8,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// A secret with this prefix in its name is the login for a registry of images: `registry/ghcr.io`. Its value is `USER:PASSWORD`.
+/// A secret with this prefix in its name is the login for an image registry, for example `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
 /// The name of the secret that encrypts the cluster's own backups; it belongs to the first project. A backup contains the secrets of all
 /// projects, so no script may use this key. The name contains a space, which `is_secret_name` does not allow, so a script cannot refer to
@@ -83,10 +83,10 @@ pub type NodeSecrets = BTreeMap<SecretName, SecretValue>;
 /// The secrets that one task uses, by their names within its project.
 pub type TaskSecrets = BTreeMap<String, SecretValue>;
 
-/// Selects the secrets that a service's tasks need. `service`: its full name.
+/// Selects the secrets that a service's tasks need. `service` is the service's full name.
 ///
 /// # Errors
-/// Why its tasks cannot start, as text for the user.
+/// Returns a message for the user that explains why the tasks cannot start.
 pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, String> {
     let project = Project::of(service);
     let mut secrets = TaskSecrets::new();
@@ -116,7 +116,8 @@ pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     command
 }
 
-/// The login that a project uses for a registry: its own, or else that of the first project. `host`: as `Image::registry` returns it.
+/// The login that a project uses for a registry: its own, or else that of the first project. `host` has the form that `Image::registry`
+/// returns.
 pub fn login<'a, T>(secrets: &'a BTreeMap<SecretName, T>, project: &Project, host: &str) -> Option<(&'a SecretName, &'a T)> {
     let name = format!("{REGISTRY}{host}");
     let of = |project: &Project| secrets.get_key_value(&SecretName::new(project.clone(), &name));

@@ -21,7 +21,7 @@ use alloc::{
 use core::{fmt, ops::RangeInclusive};
 use minicbor::{Decode, Encode};
 
-/// The Unix user ids that services get. Login accounts and system packages have lower ids (login.defs(5), Debian policy 9.2.2). Ids from
+/// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
 pub const USER_NUMBERS: RangeInclusive<u32> = 70_001..=99_998;
 /// The Unix user id of the process that serves public services (`model/ingress.rs`).
@@ -49,7 +49,7 @@ pub fn single_name(service: &str, index: u64) -> String {
     format!("{service}{SINGLE}{index}")
 }
 
-/// The reverse of `single_name`: returns the name of the original service. `None`: cluster.js declared the service `name`.
+/// The reverse of `single_name`: returns the name of the original service. Returns `None` if `name` was declared in cluster.js.
 pub fn single_of(name: &str) -> Option<&str> {
     name.split_once(SINGLE).map(|(service, _)| service)
 }
@@ -76,7 +76,7 @@ pub struct ServiceSpec {
     pub replicas: Replicas,
     #[n(7)]
     pub ports: Vec<PortSpec>,
-    /// Bytes that a copy may use, and that its node must have free.
+    /// How many bytes of memory a copy may use. Its node must have that much free.
     #[n(8)]
     pub memory: Option<u64>,
     /// Thousandths of a core.
@@ -249,7 +249,7 @@ impl ServiceSpec {
         names.map(|name| name.host.as_str()).filter(|host| !host.is_empty())
     }
 
-    /// The kind of a log command that contains this spec: the kind that introduced the newest of the fields that are set.
+    /// The kind of a log command that contains this spec: the newest kind that introduced a field that is set here.
     pub fn kind(&self) -> u32 {
         let is_new = self.container.is_some()
             || self.env_secrets.is_some()
@@ -340,7 +340,7 @@ impl ServiceSpec {
     /// Returns each option's name in cluster.js and its value, so that `disco plan` can show the changes. An unset option has an empty
     /// value. `replicas` is left out, because an administrator may have overridden it (`ServiceRecord::replicas_by_hand`).
     pub fn options(&self) -> Vec<(String, Vec<String>)> {
-        // This pattern has no `..`, so that the compiler reports a new field that is missing here.
+        // This pattern has no `..` on purpose: if a field is added to the struct but not here, the compiler reports it.
         let ServiceSpec {
             command,
             cwd,
@@ -449,7 +449,7 @@ pub struct ServiceRecord {
     #[n(2)]
     pub specs: BTreeMap<u64, ServiceSpec>,
     /// The number of copies that an administrator or a script has set. It overrides the declared number until the next `disco apply`, or
-    /// until the declaration of cluster.js changes.
+    /// until the declaration in cluster.js changes.
     #[n(3)]
     pub replicas_by_hand: Option<u32>,
     #[n(4)]
@@ -459,7 +459,7 @@ pub struct ServiceRecord {
     #[n(6)]
     pub last_completed: Option<u64>,
     /// Becomes true when all wanted copies run, and false when copies are missing. A new copy that is still starting counts as missing only
-    /// after it has failed. Each change adds the event `service.healthy` or `service.degraded`.
+    /// after it has failed. Each change of this flag adds the event `service.healthy` or `service.degraded`.
     #[n(7)]
     pub healthy: bool,
     /// `None`: the service has no schedule.
@@ -491,7 +491,7 @@ impl ServiceRecord {
         self.specs.get(&self.version).expect("the newest version's spec is always kept")
     }
 
-    /// The version that `rollback` restores: the newest version, not later than `last_completed`, whose spec differs from the current spec.
+    /// The version that `rollback` restores: of the versions up to `last_completed`, the newest whose spec differs from the current one.
     pub fn rollback_target(&self) -> Option<u64> {
         let before = self.specs.range(..=self.last_completed?).rev();
         before.filter(|(version, _)| **version != self.version).find(|(_, spec)| *spec != self.spec()).map(|(version, _)| *version)

@@ -25,8 +25,8 @@ pub struct Settings {
     /// The URL to which the cluster posts problems (kind 7).
     #[n(6)]
     pub notify: Option<String>,
-    /// Where the cluster orders certificates for public names (kind 7). `None`: at Let's Encrypt, if the cluster's nodes can be reached
-    /// from outside.
+    /// Where the cluster orders certificates for public names (kind 7). `None`: it uses Let's Encrypt, provided that the cluster's nodes
+    /// can be reached from outside.
     #[n(7)]
     pub certificates: Option<CertificateAuthority>,
     /// Who sets the DNS records of public names (kind 7). `None`: the user sets them by hand.

@@ -2,11 +2,11 @@
 
 use alloc::{string::String, vec::Vec};
 
-/// Only this many characters are compared: a longer name is not a typing error, and comparing all of it would take long.
+/// Only this many characters are compared: a longer name is not a typing error, and comparing all of it would be slow.
 const CHARS_COMPARED: usize = 64;
 
-/// Returns the known name that differs from `name` by the fewest edits. A name is considered only if the number of edits is at most about a
-/// third of the length of the longer name.
+/// Returns the known name that differs from `name` by the fewest edits. A known name is ignored if it needs too many edits: the limit is
+/// about a third of the longer name's length.
 pub fn nearest(name: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let name: String = name.chars().take(CHARS_COMPARED).collect();
     let is_near = |(edits, known): &(usize, String)| *edits <= 1 + known.len().max(name.len()) / 3;

@@ -33,7 +33,7 @@ pub struct TaskRecord {
     pub seen: TaskSeen,
     #[n(6)]
     pub placed_ms: u64,
-    /// The task was running at least once. So later restarts do not count as a failure of the update that created the task.
+    /// True once the task has been running. From then on, restarts do not count as a failure of the update that created the task.
     #[n(7)]
     pub started: bool,
 }
@@ -72,7 +72,7 @@ impl TaskRecord {
         self.wanted && self.still_answers(node)
     }
 
-    /// Like `takes_connections`, but stays true for a task that is no longer wanted until its node begins to stop the task.
+    /// Like `takes_connections`, but also true for an unwanted task that its node has not yet begun to stop.
     pub fn still_answers(&self, node: Option<NodeState>) -> bool {
         self.seen.state == TaskState::Running && is_present(node)
     }
@@ -88,7 +88,7 @@ fn is_present(node: Option<NodeState>) -> bool {
     node.is_some_and(|state| state != NodeState::Lost)
 }
 
-/// The last report about the task from its node.
+/// What the task's node last reported about the task.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct TaskSeen {
     #[n(0)]
@@ -123,12 +123,12 @@ pub struct TaskSeen {
 }
 
 impl TaskSeen {
-    /// Whether any field that kind 7 added is set.
+    /// Whether this report uses any of the fields that kind 7 added.
     pub(super) fn has_new_fields(&self) -> bool {
         self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
     }
 
-    /// A task that its node has not reported yet.
+    /// The initial value for a task whose node has not reported it yet.
     pub fn pending(number: TaskNumber) -> TaskSeen {
         let (error, ports) = (String::new(), BTreeMap::new());
         TaskSeen {
@@ -233,7 +233,7 @@ pub struct TaskOrder {
     #[n(8)]
     #[cbor(default)]
     pub link_ports: BTreeMap<String, u16>,
-    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile new visitors of its public service go to other tasks.
+    /// The task must stop, but keeps running for `DRAIN_MS` first. Meanwhile, new visitors to its public service go to other tasks.
     #[n(9)]
     #[cbor(default)]
     pub drains: bool,
@@ -361,10 +361,10 @@ pub enum TaskEvent {
         #[n(1)]
         image: ImageNews,
     },
-    /// The result of a health check. All failures are reported, but only the first pass after the start or after a failure.
+    /// A health check's result. Every failure is reported. A pass is reported only if it is the first since the start or the last failure.
     #[n(9)]
     Checked {
-        /// Why it has failed, as a message for the user. `None`: it has passed.
+        /// Why the check failed, as a message for the user. `None`: the check passed.
         #[n(0)]
         failure: Option<String>,
     },
@@ -377,7 +377,7 @@ pub enum TaskEvent {
     Listening(#[n(0)] Vec<u16>),
 }
 
-/// Calls for the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each call with at least one
+/// Requests to the runtime driver. Except for `Pause`, `Forget`, `Secrets` and `Lease`, the driver answers each request with at least one
 /// `TaskEvent`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum TaskCall {
@@ -404,7 +404,8 @@ pub enum TaskCall {
         /// If set, the task is stopped because it has failed for this reason, and `Failed` follows instead of `Ended`.
         #[n(3)]
         failure: Option<String>,
-        /// Before sending the signal, wait until the task's callers have closed their connections. This wait has its own `timeout_ms`.
+        /// Before sending the signal, wait until the task's callers have closed their connections. This wait lasts at most `timeout_ms`,
+        /// which is counted separately from the wait after the signal.
         #[n(4)]
         #[cbor(default)]
         drains: bool,
@@ -454,8 +455,8 @@ pub enum TaskCall {
         #[n(1)]
         secrets: TaskSecrets,
     },
-    /// Renew the leases of all tasks (`model::lease`), starting at `since_ms`. If a task's lease has expired, the runtime kills the task
-    /// and refuses to start it.
+    /// Renew the leases of all tasks (`model::lease`). The new leases begin at `since_ms`. If a task's lease has expired, the runtime kills
+    /// the task and refuses to start it.
     #[n(11)]
     Lease {
         /// On the daemon's monotonic clock. The daemon converts it to CLOCK_BOOTTIME for the runner.

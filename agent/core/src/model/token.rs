@@ -29,7 +29,7 @@ pub struct TokenRecord {
     /// `None`: a node that joins with this token may give itself any label.
     #[n(6)]
     pub labels: Option<TokenLabels>,
-    /// The token's public key, since kind 6.
+    /// The token's public key. Kind 6 added this field.
     #[n(7)]
     pub key: Option<TokenKey>,
 }
@@ -77,7 +77,7 @@ pub enum Credential {
     /// A token from `disco token create`, by its id.
     #[n(0)]
     Token(#[n(0)] String),
-    /// The token that was derived for the launch of a machine. The leader has checked the token before it proposed the join.
+    /// The token that was derived for the launch of a machine. The leader checks the token before it proposes the join.
     #[n(1)]
     Launch(#[n(0)] super::ids::OperationId),
 }

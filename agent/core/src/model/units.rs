@@ -54,7 +54,7 @@ pub fn day_of(year: i64, month: i64, day: i64) -> i64 {
     era * 146_097 + in_era * 365 + in_era / 4 - in_era / 100 + in_year - 719_468
 }
 
-/// An option of a service for `disco plan`: its name in cluster.js, and its value as a list of strings.
+/// A service's option in the form that `disco plan` needs: its name in cluster.js, and its value as a list of strings.
 pub(super) fn option(name: &str, value: impl IntoIterator<Item = String>) -> (String, Vec<String>) {
     (name.to_owned(), value.into_iter().collect())
 }

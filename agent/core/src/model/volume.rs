@@ -35,7 +35,7 @@ pub struct GivenUpVolume {
     pub name: String,
     #[n(1)]
     pub record: VolumeRecord,
-    /// When it was given up, or its import began.
+    /// When the volume was given up, or when its import began.
     #[n(2)]
     pub since_ms: u64,
     /// The retention time is over, and the volume's node must delete the data.
@@ -92,7 +92,7 @@ pub struct VolumeView {
     pub moves: Option<(NodeId, MoveStep)>,
 }
 
-/// A change of the volumes, in the log.
+/// A change to the volumes, as it appears in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum VolumeChange {
     /// A user gives up a volume. Its data stays for a while.
@@ -132,7 +132,7 @@ pub enum VolumeChange {
         #[n(3)]
         replace: bool,
     },
-    /// Orders the deletion of a given-up volume's data. Unless `early` is set, this is refused while the data must still be kept.
+    /// Orders the deletion of a given-up volume's data. Unless `early` is set, this is refused until the retention time is over.
     #[n(3)]
     Delete {
         #[n(0)]
@@ -177,7 +177,7 @@ pub enum VolumeChange {
         /// A random number that lets the requesting client find the new volume.
         #[n(3)]
         import: u64,
-        /// The time of the copy; `None`: the newest one.
+        /// Selects the copy by its time. `None` selects the newest copy.
         #[n(8)]
         at_ms: Option<u64>,
     },
@@ -209,7 +209,7 @@ pub enum VolumeChange {
         #[n(1)]
         node: NodeId,
     },
-    /// One volume of the current move has completed a step. `repository` identifies the volume, because each has its own repository.
+    /// One volume of the current move has completed a step. `repository` identifies the volume, because each volume has its own.
     #[n(11)]
     Moved {
         #[n(0)]
@@ -237,7 +237,7 @@ pub enum VolumeChange {
     Zone {
         #[n(0)]
         node: NodeId,
-        /// See `Zone::parse`; empty: UTC.
+        /// See `Zone::parse`. An empty string means UTC.
         #[n(1)]
         rule: String,
     },

@@ -3,8 +3,8 @@
 use super::{change::ProjectChange, command::Command, project::Project};
 
 impl Command {
-    /// Returns the log command for a change within a project. Older builds know only the first project and have their own commands for most
-    /// of its changes. So for the first project, this returns the older command if there is one.
+    /// Returns the log command for a change within a project. Older builds know only the first project, and use dedicated commands for most
+    /// changes to it. So for the first project, this returns the older command if there is one.
     pub fn within(project: Project, change: ProjectChange) -> Command {
         if !project.is_first() {
             return Command::Project { project, change };

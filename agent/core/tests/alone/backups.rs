@@ -42,7 +42,7 @@ fn backed_up() -> (World, SecretValue) {
     (world, backup.content)
 }
 
-/// A new cluster that encrypts its secrets with a different key than the cluster from `backed_up`.
+/// A new cluster whose key for secrets differs from the key of the cluster that `backed_up` returns.
 fn new_cluster() -> World {
     let config = config(true);
     let config = Config { keyring: config.keyring.clone().map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }), ..config };

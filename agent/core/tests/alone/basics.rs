@@ -55,7 +55,7 @@ fn the_log_is_compacted_and_a_restart_reads_the_snapshot() {
         let answer = set(&mut world, n, &format!("k{n}"), &"x".repeat(30_000));
         assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
     }
-    assert!(world.disk.snapshot.as_ref().is_some_and(|s| s.index > 1), "the log was compacted");
+    assert!(world.disk.snapshot.as_ref().is_some_and(|s| s.index > 1), "expected a compacted log");
     let bytes: usize = world.disk.entries.iter().map(|e| e.bytes.len()).sum();
     assert!(bytes < disco_core::model::limits::LOG_BYTES_MAX, "{bytes}");
     let digest = world.replica.state().digest();
@@ -145,7 +145,7 @@ fn prepared_ca_keys_are_replaced_only_if_their_rotation_has_not_begun() {
         Input::CertificateStatus(CertificateStatus { server_ca: disco_core::logic::token::ca_mark(&[ca]), ..CertificateStatus::default() })
     };
     assert!(offer_keys(&mut world, 7) && offer_keys(&mut world, 7), "the node accepts the same keys twice");
-    assert!(!offer_keys(&mut world, 8), "the node does not know yet which CAs it trusts");
+    assert!(!offer_keys(&mut world, 8), "the node must refuse other keys until it knows which CAs it trusts");
     world.input(certificates_from(5));
     assert!(offer_keys(&mut world, 8), "no change to CA 7 has begun, so the keys of CA 8 replace those of CA 7");
     // The node's log is behind: it does not contain the change to CA 8 yet. But the node's certificates show that CA 8 is replacing the old

@@ -71,7 +71,7 @@ impl World {
     }
 }
 
-/// A cluster that has an account at the authority and a public service. The leader is about to order its first certificate.
+/// A cluster that has a public service, and an account with the authority. The leader is about to order its first certificate.
 fn world(names: &[&str]) -> World {
     let mut world = World::new();
     world.has_secrets = true;
@@ -90,7 +90,7 @@ fn a_public_name_gets_a_certificate_and_a_new_one_after_two_thirds_of_its_life()
     let view = world.certificates().remove(0);
     assert_eq!((view.state, view.problem, world.step()), (CertificateState::Valid, None, None));
     world.skip(HOUR_MS * 3 / 2);
-    assert_eq!(world.step(), None, "half of its life is too early");
+    assert_eq!(world.step(), None, "a certificate must not be renewed after only half of its life");
     world.skip(HOUR_MS / 2);
     assert_eq!(world.step(), Some((NAME, None)));
     world.issue("second", 3 * HOUR_MS);
@@ -126,7 +126,7 @@ fn a_name_that_does_not_lead_here_is_reported_and_costs_no_order() {
     assert_eq!(status.certificates[0].problem.as_deref(), Some("set an A record"));
     assert_eq!(status.problems, ["no new certificate for example.org: set an A record"]);
     let failing = status.events.iter().filter(|event| event.name == "certificate.failing").count();
-    assert_eq!(failing, 1, "the same problem is reported once");
+    assert_eq!(failing, 1, "the same problem must be reported only once");
     world.advance(120_000);
     world.issue("first", 90 * 24 * HOUR_MS);
     assert!(world.status(Query::Status).problems.is_empty());
@@ -138,13 +138,13 @@ fn each_failed_order_makes_the_next_one_wait_longer() {
     for wait_ms in ORDER_WAITS_MS {
         world.certified(Certified::Refused { why: "no".into(), wait_ms: None });
         world.skip(wait_ms - 5_000);
-        assert_eq!(world.step(), None, "{wait_ms} ms have not passed");
+        assert_eq!(world.step(), None, "no order may begin before {wait_ms} ms have passed");
         world.advance(5_000);
-        assert_eq!(world.step(), Some((NAME, None)), "{wait_ms} ms have passed");
+        assert_eq!(world.step(), Some((NAME, None)), "an order must begin after {wait_ms} ms");
     }
     world.certified(Certified::Refused { why: "no".into(), wait_ms: Some(24 * HOUR_MS) });
     world.skip(23 * HOUR_MS);
-    assert_eq!(world.step(), None, "the authority wants us to wait for a day");
+    assert_eq!(world.step(), None, "the leader must wait for a day if the authority asks for that");
 }
 
 #[test]
@@ -209,7 +209,7 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     world.certified(Certified::Unusable { source, why: "it has no private key".into() });
     assert_eq!(problem(&mut world), "the secret `site` cannot be used: it has no private key");
     let view = world.certificates().remove(0);
-    assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "the old one is still served, and the new one is read once");
+    assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "keep the old certificate, and do not read the secret again");
 
     let source = set(&mut world, "third");
     world.certified(brought(source));

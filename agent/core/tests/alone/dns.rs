@@ -49,12 +49,12 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     world.choose_dns(DnsProvider::Route53);
     let set = [world.dns_answers(Ok(())), world.dns_answers(Ok(()))];
     assert_eq!(set, ["a.org", "b.org"].map(|name| (name.to_owned(), HERE.to_vec())));
-    assert!(world.dns_call.is_none(), "nothing has changed");
+    assert!(world.dns_call.is_none(), "no DNS call may follow while nothing changes");
 
     world.set("web", public(&["a.org"]));
     world.advance(1_000);
     assert_eq!(world.dns_answers(Ok(())), ("b.org".to_owned(), Vec::new()));
-    assert!(world.dns_call.is_none(), "the records are removed once");
+    assert!(world.dns_call.is_none(), "the records must be removed only once");
 
     // A new leader sets the records again, because it cannot know whether the previous leader finished setting them.
     let mut world = world.restart();
@@ -80,7 +80,7 @@ fn a_name_that_fails_is_reported_waits_longer_each_time_and_does_not_stop_the_ot
     for wait_ms in [2_000, 4_000, 8_000] {
         world.advance(wait_ms);
         assert_eq!(world.dns_answers(Err("no zone")).0, "a.org");
-        assert!(world.dns_call.is_none(), "the next try comes later");
+        assert!(world.dns_call.is_none(), "the retry must wait");
     }
     world.advance(120_000);
     world.dns_answers(Ok(()));

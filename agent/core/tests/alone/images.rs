@@ -48,7 +48,7 @@ fn the_node_keeps_pushed_images_and_its_script_knows_them() {
 #[test]
 fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image() {
     let mut worker = World::new().without_cluster();
-    // Passes an input to the worker. If that changes the worker's link table, returns how many ports it now forwards to other nodes. Also
+    // Passes an input to the worker. If that changes the link table, returns how many ports the worker now forwards to other nodes. Also
     // returns whether a task was started after that change.
     let mut handle = |input| {
         worker.replica.handle(input, worker.now);

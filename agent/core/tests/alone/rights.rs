@@ -15,7 +15,7 @@ use disco_core::model::{
 };
 
 /// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
-/// from a sender's list must be denied to that sender. This is also true for commands that are added in the future.
+/// from a sender's list must be denied to that sender. That includes commands that are added in the future.
 const ADMINS_MAY: &[&str] = &[
     "Scale",
     "Configure",

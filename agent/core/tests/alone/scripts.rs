@@ -59,7 +59,7 @@ fn fired(world: &World) -> Option<(u32, String)> {
 fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     let mut world = World::new();
     world.advance(5_000);
-    assert_eq!(world.hook(), None, "no modules were applied yet");
+    assert_eq!(world.hook(), None, "no hook may run before modules are applied");
     push(&mut world, "one");
     assert_eq!(world.hook(), Some(Hook::Configure));
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
@@ -79,7 +79,7 @@ fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
     world.advance(120_000);
-    assert_eq!(world.hook(), None, "`leader` does not run again for the same modules");
+    assert_eq!(world.hook(), None, "`leader` must not run again for the same modules");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_script_that_throws_changes_nothing_and_is_called_again_later() {
     assert_eq!(world.hook(), Some(Hook::Configure), "the hook is repeated after the back-off");
     world.answer(Ok(declares(&[("web", ServiceSpec::default())])));
     assert!(world.replica.state().script.error.contains("`command`"), "{}", world.replica.state().script.error);
-    assert_eq!(world.programs(), ["a"], "no part of the failed run was applied");
+    assert_eq!(world.programs(), ["a"], "no part of a failed run may be applied");
 
     let answer = world.ask(Principal::Admin, Op::Command(Command::ModulesRollback));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
@@ -148,7 +148,7 @@ fn a_declaration_that_is_too_large_for_the_log_is_refused_once() {
     let error = world.replica.state().script.error.clone();
     assert!(error.contains("bytes, but at most 262144 are allowed"), "{error}");
     world.advance(600_000);
-    assert_eq!(world.hook(), None, "the same declaration is not sent again");
+    assert_eq!(world.hook(), None, "the same declaration must not be sent again");
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 1))])));
     assert_eq!((world.replica.state().script.error.as_str(), world.programs()), ("", vec!["a"]));
@@ -334,7 +334,7 @@ fn requests_of_people_do_not_wait_for_a_running_hook() {
     world.answer(Ok(declares(&[])));
     assert!(matches!(world.answers.remove(&second), Some(Answer::Planned { .. })));
     world.advance(5_000);
-    assert_eq!(world.hook(), None, "the hook is still running");
+    assert_eq!(world.hook(), None, "the timer must not fire while its function is still running");
 }
 
 #[test]

@@ -15,7 +15,7 @@ use disco_core::model::{
 };
 use std::collections::BTreeMap;
 
-/// The spec of a service with two tasks that have the secret `db` in their environment.
+/// The spec of a service with two tasks. Both have the secret `db` in their environment.
 fn with_secret(program: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), "db".into())])), ..spec(program, 2) }
 }
@@ -170,8 +170,8 @@ fn secrets_are_limited_and_removed_with_their_project() {
         ("", "x", "invalid: a secret's name has 1 to 64"),
         ("a b", "x", "not `a b`"),
         ("-a", "x", "not `-a`"),
-        ("a", "", "invalid: a secret has 1 to 16384 bytes, this one 0"),
-        ("a", &long, "this one 16385"),
+        ("a", "", "invalid: a secret must have 1 to 16384 bytes, but this one has 0"),
+        ("a", &long, "this one has 16385"),
     ] {
         let refused = refusal(set_in(&mut world, &Project::FIRST, name, value));
         assert!(refused.contains(expected), "{refused}");

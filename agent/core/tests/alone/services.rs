@@ -100,7 +100,7 @@ fn a_daemon_without_a_manager_follows_its_stored_orders_after_a_while() {
     isolated.advance(2_000);
     assert_eq!((isolated.running.len(), isolated.started), (3, 1), "the stored orders contain the third task");
 
-    // The first orders from a leader replace the stored orders, even if the leader's log is shorter, as after a recovery.
+    // The first orders from a leader must replace the stored orders, even if their log index is lower, as it can be after a recovery.
     let tasks = assignment.tasks.into_iter().filter(|order| order.service == "web").collect();
     let orders = Orders { index: 1, tasks, ..Orders::default() };
     let peer = Peer { node: NodeId(2), address: "127.0.0.1:2".into(), public_key: vec![2; 32] };
@@ -132,14 +132,14 @@ fn a_redirected_worker_keeps_its_list_of_managers_and_asks_the_named_leader_firs
     worker.input(answered(11, &[11, 12, 13], &[]));
     worker.advance(1_100);
     assert_eq!(ids(&worker.tried), [11, 12, 13, 0]);
-    // An answer without managers only names the leader. The worker asks this leader first, and the other managers if the leader does
-    // not answer.
+    // Send an answer that names the leader but lists no managers. The worker must ask this leader first, and ask the other managers if the
+    // leader does not answer.
     worker.input(answered(12, &[], &[]));
     worker.advance(1_100);
     assert_eq!(ids(&worker.tried), [12, 11, 13, 0], "another manager may lead by now");
     worker.input(answered(13, &[12, 13, 14], &[11, 14]));
     worker.advance(1_100);
-    assert_eq!(ids(&worker.tried), [13, 12, 0], "a removed manager is not asked");
+    assert_eq!(ids(&worker.tried), [13, 12, 0], "a removed manager must not be asked");
 }
 
 #[test]

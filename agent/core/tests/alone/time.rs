@@ -103,7 +103,7 @@ fn a_clock_that_was_300_days_ahead_does_not_stop_the_clusters_time() {
     world.advance(SET_BACK_AFTER_MS + 2_000);
     let (stamp, wall) = (world.replica.state().stamp_ms, world.now.wall);
     assert!(stamp <= wall, "{stamp} is after {wall}");
-    assert!(world.replica.state().events.iter().all(|event| event.at_ms <= wall), "no event is in the future");
+    assert!(world.replica.state().events.iter().all(|event| event.at_ms <= wall), "no event may be in the future");
     let late = join(&mut world, &secret, 2);
     assert!(matches!(late, Answer::Refused { code: "token_expired", .. }), "{late:?}");
 }
@@ -125,7 +125,7 @@ fn a_worker_whose_size_changes_with_each_report_adds_few_entries() {
     world.advance(10_000);
     report(&mut world, 2, 7 << 30, 0);
     world.advance(1_000);
-    assert_eq!(world.replica.state().nodes[&NodeId(2)].memory, 7 << 30, "the state records a value that stays the same");
+    assert_eq!(world.replica.state().nodes[&NodeId(2)].memory, 7 << 30, "the state must record a value once it is stable");
 }
 
 #[test]

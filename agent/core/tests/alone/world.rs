@@ -42,16 +42,16 @@ pub struct World {
     pub logins: Vec<(String, Option<SecretValue>)>,
     /// The images that the node must have.
     pub images: Vec<Image>,
-    /// A program that ends at once, and its exit code.
+    /// The name of a program that exits as soon as it starts, and its exit code.
     pub broken: Option<(&'static str, i32)>,
-    /// Script calls that wait for a result. `ended` counts how often the replica has asked to end the processes that run scripts.
+    /// Script calls that wait for a result. `ended` counts how many times the replica has asked to end the processes that run scripts.
     pub calls: VecDeque<(u64, ScriptCall)>,
     pub ended: u32,
     /// The pending request to the certificate authority.
     pub certificate_call: Option<(u64, CertificateCall)>,
     /// The pending request to set DNS records.
     pub dns_call: Option<(u64, DnsCall)>,
-    /// The uploads of the cluster's backup that wait for a result, each with its folder in the bucket.
+    /// Pending uploads of the cluster's backup, each with its folder in the bucket.
     pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<Orders>,
@@ -186,7 +186,7 @@ impl World {
                 Effect::Script { id, call } => {
                     assert!(
                         self.calls.iter().all(|(_, other)| other.project != call.project),
-                        "a project's script runs one call at a time"
+                        "a project's script must run only one call at a time"
                     );
                     self.calls.push_back((id, call));
                 }

@@ -1,7 +1,7 @@
 //! Replays logs that earlier releases recorded: the current code must reach exactly the same states.
 //!
-//! During an upgrade, members with different builds apply the same entries. If their states differ once, they stay different. So a new
-//! build must not change how `apply` treats an existing command until `State::allows` returns true for the new build's kind.
+//! During an upgrade, members with different builds apply the same entries. Once their states differ, they stay different. So until
+//! `State::allows` returns true for a new build's kind, that build must apply existing commands exactly as before.
 //!
 //! `DISCO_RECORD=log cargo test --workspace --locked --test commands` writes the log of the newest kind. Do this once, when a release is
 //! made. The file never changes afterwards.
@@ -42,7 +42,7 @@ fn from_hex(text: &str) -> Vec<u8> {
     hex::decode(text).expect("the record holds hex digits")
 }
 
-/// Applies a recorded log, and compares the state's digest with the recorded digest after each entry. Returns the names of the log's
+/// Applies a recorded log. After each entry, compares the state's digest with the recorded one. Returns the names of the log's
 /// commands.
 fn replay(file: &str, text: &str) -> BTreeSet<&'static str> {
     let mut lines = text.lines();

@@ -1,5 +1,5 @@
 //! Compares this build's log commands with those recorded by earlier releases. During an upgrade, members with different builds
-//! share one log, so neither the bytes of old commands nor their effects may change.
+//! share one log, so the bytes and the effects of old commands must not change.
 //!
 //! - `commands.txt` contains the kind and the bytes of every command that a release knows. Each release must be able to read what earlier
 //!   releases wrote.
@@ -78,7 +78,7 @@ fn a_kind_has_one_shape_for_each_command() {
     }
 }
 
-/// The bytes of a field are recorded only if a sample fills the field.
+/// This matters because a field's encoding is recorded only if a sample fills the field.
 #[test]
 fn the_newest_sample_of_a_command_fills_every_field() {
     fn check(name: &str, newest: &impl Debug) {

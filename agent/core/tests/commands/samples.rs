@@ -44,8 +44,8 @@ macro_rules! samples {
     };
 }
 
-/// Removes a sample that equals the previous one. This happens when no field is newer than the last release, because `full_spec` and `spec`
-/// then return the same spec.
+/// Removes each sample that equals the previous one. Such duplicates occur when no field is newer than the last release, because
+/// `full_spec` and `spec` then return the same spec.
 fn distinct(mut samples: Vec<Command>) -> Vec<Command> {
     samples.dedup();
     samples
@@ -412,7 +412,7 @@ fn container() -> ContainerSpec {
     }
 }
 
-/// A spec that the last release can write: all fields that were added since that release are `None`.
+/// A spec that the latest release can write: all fields that have been added since that release are `None`.
 fn spec(replicas: Replicas, policy: RestartPolicy) -> ServiceSpec {
     let full = ServiceSpec {
         container: None,

@@ -37,7 +37,7 @@ pub enum Entry {
 pub struct Walk {
     pub genesis: Vec<u8>,
     pub steps: Vec<Step>,
-    /// How often each command was carried out and not refused.
+    /// How many times each command succeeded, that is, was not refused.
     pub carried_out: BTreeMap<&'static str, usize>,
 }
 
@@ -102,7 +102,8 @@ fn joiner(id: u64) -> Joiner {
 }
 
 impl Walker {
-    /// A random number below `bound`. The numbers are the same in every run (Knuth's constants for a linear congruential generator).
+    /// A random number below `bound`. The sequence is the same in every run: it comes from a linear congruential generator with Knuth's
+    /// constants.
     fn below(&mut self, bound: usize) -> usize {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) as usize % bound.max(1)

@@ -1,4 +1,4 @@
-//! Tests which machines the leader may attach the cluster's public address to.
+//! Tests which machines may get the cluster's public address from the leader.
 
 use super::*;
 use disco_core::model::{ingress::INGRESS_LABEL, instance::Attached};

@@ -32,7 +32,7 @@ fn a_launch_that_became_too_old_to_be_repeated_makes_room_for_another() {
     play.clock.catch_up(NOW.wall + 13 * 3_600_000, NOW.mono);
     assert!(!play.decide().contains(&Decision::Call(Call::Launch(operation))) && ends(&play));
     play.instance(2).launched_ms = NOW.wall - 1_000;
-    assert!(!ends(&play), "the provider may still answer");
+    assert!(!ends(&play), "a recent launch must stay, because the provider may still answer");
 }
 
 #[test]
@@ -83,10 +83,10 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
         play.observed.described(&[seen], &[], NOW.mono);
         play.decide().iter().any(|d| matches!(d, Decision::Call(Call::Terminate { id, .. }) if id == "i-9"))
     };
-    assert!(ends(&mut play, launched(1, 0)), "the state lost this launch in the recovery");
+    assert!(ends(&mut play, launched(1, 0)), "a launch that was lost in the recovery must be terminated");
     assert!(ends(&mut play, launched(1, 1)));
-    assert!(!ends(&mut play, launched(1, 2)), "this leader does not know the epoch of the launch");
-    assert!(!ends(&mut play, launched(2, 0)), "the machine belongs to another cluster");
+    assert!(!ends(&mut play, launched(1, 2)), "a machine from a later epoch must stay");
+    assert!(!ends(&mut play, launched(2, 0)), "a machine of another cluster must stay");
 
     // A machine without a record counts towards the number of machines for as long as the provider lists it. So a new leader must ask the
     // provider for that list before it launches any machine.
@@ -104,16 +104,16 @@ fn the_provider_is_asked_about_machines_of_silent_nodes() {
     let silent = |play: &Play| play.with_plan_input(plan::silent_machines);
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3))], &[1, 2, 3], &[]);
     play.now.mono += HANGS_AFTER_MS;
-    assert_eq!(silent(&play), [""; 0], "the nodes may only be slow");
+    assert_eq!(silent(&play), [""; 0], "too early to ask: the nodes might just be slow");
     play.now.mono += 1;
     assert_eq!(silent(&play), ["i-2", "i-3"], "a leader does not ask about itself");
     play.observed.hear(NodeId(3), play.now.mono);
     assert_eq!(silent(&play), ["i-2"]);
     let stopped = play.state.instances.values_mut().find(|i| i.node == Some(NodeId(2))).expect("each node has an instance");
     stopped.desired = InstanceDesired::Stopped;
-    assert_eq!(silent(&play), [""; 0], "this machine was stopped on purpose");
+    assert_eq!(silent(&play), [""; 0], "no need to ask about a machine that was stopped on purpose");
 
-    // A new leader has not received messages from any node yet. It also waits for `HANGS_AFTER_MS` before it asks the provider.
+    // A new leader has not received messages from any node yet. Even so, it must wait for `HANGS_AFTER_MS` before it asks the provider.
     play.observed = Observed::new(play.now.mono);
     play.now.mono += HANGS_AFTER_MS;
     assert_eq!(silent(&play), [""; 0]);

@@ -43,7 +43,7 @@ fn a_join_never_ends_a_machine() {
             join_by_hand(&mut play, id, state, role);
             assert_eq!(play.ends(), [], "{role:?} {id}");
             let news = |d: &Decision| matches!(d, Decision::Propose(Command::NodeState { .. }));
-            assert!(!play.decide().iter().any(news), "the plan changes no node's state");
+            assert!(!play.decide().iter().any(news), "the plan must not change any node's state");
         }
         play.state.desired_nodes = 2;
         assert_eq!(play.ends(), [("i-3".into(), EndReason::TooMany)], "only the surplus machine ends");
@@ -62,7 +62,7 @@ fn a_node_started_by_hand_counts_from_ready_until_it_is_lost_for_long() {
     join_by_hand(&mut play, 4, NodeState::Joining, Role::Worker);
     play.observed = Observed::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
-    assert_eq!(play.launches(), 1, "a node that has not reported does not count");
+    assert_eq!(play.launches(), 1, "a node that has not reported must not count");
     let mut state = |state, since_ms| {
         let fourth = play.state.nodes.get_mut(&NodeId(4)).expect("node 4 joined");
         (fourth.state, fourth.since_ms) = (state, since_ms);
@@ -131,7 +131,7 @@ fn machines_that_are_lost_for_long_are_replaced_one_at_a_time() {
         (third.node, third.launched_ms) = (None, NOW.wall);
         p.state.nodes.remove(&NodeId(3));
     };
-    assert_eq!(ends(&coming), [], "the node of a launched machine has not joined yet");
+    assert_eq!(ends(&coming), [], "no machine may be replaced while a launched one has yet to join");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn refused_launches_are_retried_one_at_a_time_with_growing_pauses() {
     let mut waits = Vec::new();
     for round in 1..=12 {
         let now = round * 1_000_000;
-        // Three launches that were under way at the same time count as one refusal.
+        // Refuse three launches that were under way at the same time. Together they must count as one refusal.
         (0..3).for_each(|_| play.observed.launch_refused("the limit of vCPUs is reached".into(), now - 500, now));
         let may = |seconds: &u64| play.observed.may_launch(now + seconds * 1_000);
         waits.push((0..1_000).find(may).expect("the launch is tried again"));
@@ -188,8 +188,8 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     assert_eq!(larger(true).decide(), []);
     assert_eq!(larger(false).decide(), std::slice::from_ref(&seat), "the provider confirms the memory size");
 
-    // Now lose one voter permanently, so that node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no provider
-    // confirms this report.
+    // Now mark one voter as permanently lost, so that node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no
+    // provider confirms this report.
     let mut play = larger(true);
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };
     play.state.nodes.insert(NodeId(5), fifth);
@@ -202,6 +202,6 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
         play.with_plan_input(sees).contains(&seat)
     };
     play.observed.watch(&play.state, NOW.mono);
-    assert!(!takes(&play, NOW.mono), "node 5 joined earlier");
+    assert!(!takes(&play, NOW.mono), "node 5 must be preferred, because it joined earlier");
     assert!(takes(&play, NOW.mono + 600_000), "node 4 has reported the same size for ten minutes");
 }

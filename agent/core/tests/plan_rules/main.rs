@@ -1,4 +1,4 @@
-//! Tests the leader's plan. Each test describes a cluster briefly, and checks the plan's decisions for this cluster.
+//! Tests the leader's plan. Each test sets up a small cluster and checks what the plan decides for it.
 
 mod address;
 mod images;
@@ -145,7 +145,7 @@ impl Play {
         })
     }
 
-    /// Tells the leader that the provider lists every machine, and that each machine has the memory size that its node reports.
+    /// Simulates an answer from the provider that lists every machine and confirms the memory size that each node reports.
     fn list_machines(&mut self) {
         let memory = |i: &InstanceRecord| i.node.and_then(|node| self.state.nodes.get(&node)).map(|node| node.memory);
         let seen = |i: &InstanceRecord| InstanceSeen {
@@ -239,7 +239,8 @@ fn a_node_that_was_just_lost_does_not_become_the_only_voter() {
 
 #[test]
 fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
-    // Nodes 4 and 5 were unreachable for a long time. They returned just when nodes 2 and 3 failed. The state shows neither change yet.
+    // Scenario: nodes 4 and 5 were unreachable for a long time, and returned just as nodes 2 and 3 failed. The state shows neither change
+    // yet.
     let five = [(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, LOST, Some(4)), (5, LOST, Some(5))];
     let mut play = play(&five, &[1, 2, 3, 4, 5], &[]);
     play.state.settings.managers = 5;
@@ -251,7 +252,7 @@ fn a_new_leader_relies_only_on_nodes_that_have_reported_to_it() {
     play.observed.hear(NodeId(4), NOW.mono);
     play.observed.hear(NodeId(5), NOW.mono);
     let shrinks = |play: &Play| play.decide().contains(&joint(&[], &[], &[4, 5]));
-    assert!(!shrinks(&play), "the leader has not heard from nodes 2 and 3");
+    assert!(!shrinks(&play), "the leader must wait until it has heard from node 2 or 3");
     play.observed.hear(NodeId(2), NOW.mono);
     assert!(shrinks(&play), "two of the three voters are present");
 }
@@ -337,36 +338,36 @@ fn a_clearly_better_node_replaces_the_worst_voter_if_the_cluster_is_healthy() {
         play.decide()
     };
     let bigger = |play: &mut Play, id: u64, memory: u64| play.state.nodes.get_mut(&NodeId(id)).expect("the node exists").memory = memory;
-    assert_eq!(gains(&|_| {}), vec![], "node 4 is no better");
+    assert_eq!(gains(&|_| {}), vec![], "an equal node must not replace a voter");
     assert_eq!(gains(&|p| bigger(p, 4, 2 << 30)), assign);
-    assert_eq!(gains(&|p| bigger(p, 4, (2 << 30) - (64 << 20))), vec![], "node 4 is only a little better");
+    assert_eq!(gains(&|p| bigger(p, 4, (2 << 30) - (64 << 20))), vec![], "a slightly better node must not replace a voter");
     assert_eq!(gains(&|p| bigger(p, 1, 1 << 28)), vec![], "the leader is never replaced");
     let changed_recently = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         p.observed.watch_voters(vec![MemberId(1)], NOW.mono - 59_000);
     };
-    assert_eq!(gains(&changed_recently), vec![], "the voters changed recently");
+    assert_eq!(gains(&changed_recently), vec![], "no swap may follow a recent change of voters");
     let joined_recently = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         p.state.nodes.get_mut(&NodeId(4)).expect("the node exists").since_ms = NOW.wall - 59_000;
     };
-    assert_eq!(gains(&joined_recently), vec![], "node 4 joined recently");
+    assert_eq!(gains(&joined_recently), vec![], "a node that joined recently must not replace a voter");
     let distant = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         p.observed.record_round_trip(NodeId(4), 40);
     };
-    assert_eq!(gains(&distant), vec![], "node 4 has a high latency");
+    assert_eq!(gains(&distant), vec![], "a node with a high latency must not replace a voter");
     let same_zone = |p: &mut Play| {
         for (id, zone) in [(1, "a"), (2, "a"), (3, "b"), (4, "c")] {
             p.state.nodes.get_mut(&NodeId(id)).expect("the node exists").labels.insert("zone".into(), zone.into());
         }
     };
-    assert_eq!(gains(&same_zone), assign, "two voters are in the same zone");
+    assert_eq!(gains(&same_zone), assign, "a node in a new zone must replace one of two voters that share a zone");
     let promoted = |p: &mut Play| {
         bigger(p, 4, 2 << 30);
         (2..=3).for_each(|id| prefer(p, id, Role::Manager));
     };
-    assert_eq!(gains(&promoted), vec![], "a person chose the voters");
+    assert_eq!(gains(&promoted), vec![], "voters that a user has promoted must stay");
 }
 
 #[test]
@@ -426,7 +427,7 @@ fn scaling_down_takes_nodes_out_of_the_group_before_it_ends_their_machines() {
     assert_eq!(&decisions[..2], &[remove(2), remove(3)]);
     assert!(
         !decisions.iter().any(|d| matches!(d, Decision::Call(Call::Terminate { .. }))),
-        "a machine does not end while its node is in the cluster"
+        "a machine must not end while its node is in the cluster"
     );
 
     play.state.nodes.retain(|id, _| *id == NodeId(1));

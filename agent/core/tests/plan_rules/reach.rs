@@ -53,7 +53,7 @@ fn an_unreachable_node_gets_no_seat_and_blocks_no_other_node() {
 fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))], &[1, 2, 3], &[4]);
     play.hide(3, 20_000);
-    assert!(!play.changes_voters(), "it may soon be reachable again");
+    assert!(!play.changes_voters(), "the voter must stay, because it may soon be reachable again");
     play.hide(3, 31_000);
     assert!(!play.changes_voters(), "the time counts from the leader's first failed call");
     play.observed = Observed::new(0);

@@ -12,7 +12,8 @@ use disco_core::{
 
 const HOUR: u64 = 3_600_000;
 
-/// Makes the cluster look as if an earlier release had created it. The leader learned `for_ms` ago which kinds each node's build supports.
+/// Makes the cluster look as if an earlier release had created it. The leader has known for `for_ms` which kinds each node's build
+/// supports.
 fn upgraded(mut play: Play, for_ms: u64) -> Play {
     play.state.kinds_allowed = None;
     play.state.kinds_in_use = KINDS_BEFORE_CEILING;

@@ -6,8 +6,8 @@ use disco_core::{
     model::{command::Proposal, volume::VolumeRecord},
 };
 
-/// A cluster of managers in these states, each on its own machine. `data` lists the nodes that have a volume. A volume is named after its
-/// node: for example, the volume of node 2 is `v2`.
+/// A cluster with one manager for each item of `states`, each on its own machine. `data` lists the nodes that have a volume. A volume is
+/// named after its node: for example, the volume of node 2 is `v2`.
 fn machines(states: &[NodeState], data: &[u64], desired: u32) -> Play {
     let nodes: Vec<_> = (1..).zip(states).map(|(id, state)| (id, *state, Some(id))).collect();
     let voters: Vec<u64> = nodes.iter().map(|(id, ..)| *id).collect();
@@ -46,7 +46,7 @@ fn a_leader_whose_machine_must_end_lets_another_node_lead() {
     assert_eq!(machines(&[READY; 3], &[2, 3], 2).decide(), [Decision::Transfer(MemberId(2))]);
     assert_eq!(machines(&[READY; 3], &[2, 3], 3).decide(), []);
     assert_eq!(machines(&[READY; 3], &[1, 2, 3], 2).decide(), []);
-    // The other node does not vote yet.
+    // In the next case, node 2 is not a voter yet.
     let mut two = machines(&[READY; 2], &[2], 1);
     (two.group.voters, two.group.learners) = (vec![MemberId(1)], vec![MemberId(2)]);
     assert_eq!(two.decide(), [joint(&[2], &[1], &[])]);

@@ -74,7 +74,7 @@ fn while_an_update_waits_the_old_version_keeps_all_its_copies() {
     cluster.plan();
     cluster.plan();
     let other = format!("{}:a", 3 - lost);
-    assert_eq!(cluster.tasks("web"), [other.clone(), other], "no copy is missing while the update waits");
+    assert_eq!(cluster.tasks("web"), [other.clone(), other], "no copy may be missing while the update waits");
 
     cluster.advance(300_000);
     cluster.plan();
@@ -93,7 +93,7 @@ fn old_tasks_that_fail_do_not_stop_an_update_that_waits() {
         cluster.run_orders();
         cluster.plan();
     }
-    assert!(matches!(cluster.service("web").roll, Rollout::Stopped(_)), "its program does not run");
+    assert!(matches!(cluster.service("web").roll, Rollout::Stopped(_)), "the broken program must stop the roll-out");
     let db = only_task(&cluster, "db");
     cluster.report(db, TaskState::Starting, 0, "");
     cluster.set("web", after("good", 1, "db", Milestone::Healthy));
@@ -124,7 +124,7 @@ fn a_job_is_done_when_it_has_ended_with_0_and_an_update_waits_for_the_new_job() 
     cluster.set("web", after("b", 1, "migrate", Milestone::Done));
     cluster.plan();
     cluster.plan();
-    assert_eq!(cluster.tasks("web"), ["1:a"], "the new job has not ended");
+    assert_eq!(cluster.tasks("web"), ["1:a"], "the update must wait until the new job has ended");
     let second = cluster.state.tasks_of("migrate").map(|task| task.number).max().expect("it was placed");
     assert_ne!(second, first);
     ends(&mut cluster, second, Exit::Code(0), TaskState::Exited);

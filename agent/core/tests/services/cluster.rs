@@ -135,7 +135,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Simulates a report in which the task's node gives the state of the task.
+    /// Simulates the task's node reporting the task's state.
     pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
         let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
         let exit = (!error.is_empty()).then_some(Exit::Code(1));
@@ -197,7 +197,7 @@ impl Cluster {
         &self.state.services[name]
     }
 
-    /// Wanted tasks as `node:program`, by task number.
+    /// The service's wanted tasks as `node:program`, sorted by task number.
     pub fn tasks(&self, name: &str) -> Vec<String> {
         let program = |t: &TaskRecord| self.state.services[name].specs[&t.version].command[0].clone();
         self.state.tasks_of(name).filter(|t| t.wanted).map(|t| format!("{}:{}", t.node.0, program(t))).collect()

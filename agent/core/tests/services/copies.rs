@@ -88,7 +88,7 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(2)));
     let why = "the disk is full";
     cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
-    assert_eq!(cluster.plan(), [], "the next try comes later");
+    assert_eq!(cluster.plan(), [], "the retry must wait");
     cluster.advance(3_600_000);
     assert_eq!(cluster.plan(), copied());
     let now = cluster.state.stamp_ms;
@@ -110,7 +110,7 @@ fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
     // on that day.
     for (rule, hours) in [("JST-9", [18; 4]), ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]), ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2])] {
         let mut cluster = with_db();
-        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "n2 has no volume");
+        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "a node without volumes needs no zone");
         cluster.apply(cluster.state.zone_change(NodeId(1), rule).expect("the zone is new"));
         assert_eq!(cluster.state.zone_change(NodeId(1), rule), None);
         assert_eq!(hours_of_copies(&mut cluster, 4), hours, "{rule}");
@@ -132,7 +132,7 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.add(2);
     assert_eq!(alone.plan(), copied());
     alone.forget_clock();
-    assert_eq!(alone.problems(), ["volume data has no copy"], "even for a leader that has just started");
+    assert_eq!(alone.problems(), ["volume data has no copy"], "even a new leader must report this");
     complete(&mut alone);
     assert_eq!((alone.problems(), alone.notes()), (vec![], vec![]));
 }
@@ -286,14 +286,14 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     let change = |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
     change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
     let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7, at_ms: None };
-    assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "there is no copy yet");
+    assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "must be refused until a copy exists");
     change(&mut cluster, Copied { repository: 2, copy: copy(5) });
     cluster.mark_lost(1);
-    assert!(matches!(change(&mut cluster, from(1)), Outcome::Refused { .. }), "the node is lost");
+    assert!(matches!(change(&mut cluster, from(1)), Outcome::Refused { .. }), "must be refused for a lost node");
     assert_eq!(change(&mut cluster, from(3)), Outcome::Done);
     cluster.plan();
     assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: 3 }]);
-    assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the copy is not complete yet");
+    assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the old volume must stay until it is restored");
     change(&mut cluster, Filled(3));
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")), (Some(NodeId(3)), vec!["3:a".into()]));

@@ -158,19 +158,19 @@ fn a_node_asks_only_nodes_that_have_the_image() {
         nodes.sort_unstable();
         nodes
     };
-    assert_eq!(nodes_with_image(&cluster, false, 9), [0; 0], "no task runs yet");
+    assert_eq!(nodes_with_image(&cluster, false, 9), [0; 0], "no node can have the image before a task runs");
     cluster.settle();
     let mut runs: Vec<u64> = cluster.state.tasks.values().map(|task| task.node.0).collect();
     runs.sort_unstable();
     assert_eq!((runs.len(), nodes_with_image(&cluster, false, 9)), (2, runs.clone()));
-    assert_eq!(nodes_with_image(&cluster, false, runs[0]), runs[1..], "a node does not ask itself");
+    assert_eq!(nodes_with_image(&cluster, false, runs[0]), runs[1..], "a node must not ask itself");
 
     let mut all = [&runs[..], &[1, 2]].concat();
     all.sort_unstable();
     all.dedup();
     assert_eq!(nodes_with_image(&cluster, true, 9), all, "managers also have pushed images");
     cluster.state.nodes.get_mut(&NodeId(all[0])).expect("the node exists").state = NodeState::Lost;
-    assert_eq!(nodes_with_image(&cluster, true, 9), all[1..], "a lost node is not asked");
+    assert_eq!(nodes_with_image(&cluster, true, 9), all[1..], "a lost node must not be asked");
     let task = *cluster.state.tasks.keys().next().expect("two tasks run");
     cluster.report(task, TaskState::Running, 0, "");
     assert!(cluster.state.nodes_with_image(NEW, false, NodeId(9)).is_empty());

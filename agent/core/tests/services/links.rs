@@ -1,4 +1,4 @@
-//! Tests the table of links that the state computes for each node. The table says which connections between services the node forwards.
+//! Tests the table of links that the state computes for each node. The table says which service-to-service connections the node forwards.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{
@@ -50,7 +50,7 @@ fn a_link_leads_to_a_task_only_while_it_runs_and_listens() {
     }
     db_reports(&mut cluster, TaskState::Running, &[5432]);
     cluster.apply(Command::NodeState { node: NodeId(1), state: NodeState::Lost, reason: String::new() });
-    assert!(ports(&cluster.state.links_of(NodeId(2))).is_empty(), "its node does not answer");
+    assert!(ports(&cluster.state.links_of(NodeId(2))).is_empty(), "a link must not lead to a lost node");
 }
 
 #[test]

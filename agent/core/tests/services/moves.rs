@@ -29,8 +29,8 @@ fn nodes(cluster: &Cluster) -> Vec<u64> {
     cluster.state.volumes().map(|(_, volume)| volume.node.0).collect()
 }
 
-/// A cluster in which the volume `data` is moving to n2, and its service has stopped. The new volume has the number 2, and the move's
-/// repository has the number 3.
+/// A cluster in which the volume `data` is being moved to n2, and the move has stopped the volume's service. The new volume has the number
+/// 2, and the move's repository has the number 3.
 fn stopped() -> Cluster {
     let mut cluster = with_db();
     move_to(&mut cluster, 2);
@@ -48,7 +48,7 @@ fn the_volumes_of_a_service_move_together_and_the_last_copy_waits_for_its_end() 
     done(&mut cluster, Early);
     assert_eq!((cluster.plan(), cluster.tasks("db")), (vec![], vec!["1:a".into()]));
     done(&mut cluster, Early);
-    assert_eq!(cluster.calls(), [], "the tasks have not ended");
+    assert_eq!(cluster.calls(), [], "the last copy must wait until the tasks have ended");
     cluster.settle();
     let place = Command::TaskPlace { service: "db".into(), version: cluster.service("db").version, node: NodeId(1) };
     assert!(matches!(cluster.apply(place), Outcome::Refused { .. }));

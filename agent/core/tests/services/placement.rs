@@ -38,7 +38,7 @@ fn copies_are_spread_and_not_moved_without_need() {
     let before = cluster.tasks("web");
     cluster.add(4);
     cluster.settle();
-    assert_eq!(cluster.tasks("web"), before, "no task moves to a new node");
+    assert_eq!(cluster.tasks("web"), before, "no task may move to a new node");
     cluster.set("web", spec("a", 3));
     cluster.settle();
     assert_eq!(cluster.spread("web"), [1, 1, 1, 0], "scaling down ends the newest tasks on the fullest nodes");
@@ -134,7 +134,7 @@ fn a_drain_does_not_end_a_task_that_has_no_other_place() {
         let task = cluster.state.tasks_of("web").find(|task| task.node == NodeId(2)).expect("it stays").number;
         let expected = format!("node n2 is draining, but task web.{} has no other place: no node has 600 MiB free", task.0);
         assert!(cluster.unplaced()["web"][0].starts_with(&expected), "{:?}", cluster.unplaced());
-        // The task also stays on the draining node while its program is failing.
+        // The task must stay on the draining node even while its program is failing.
         cluster.report(task, TaskState::Starting, 1, "exit code 1");
         assert_eq!(cluster.plan(), []);
         cluster.add(3);
@@ -160,7 +160,7 @@ fn a_drained_node_is_emptied_although_a_copy_elsewhere_or_on_it_keeps_ending() {
 
     cluster.apply(Command::NodeDrain { node: NodeId(1), drain: true });
     cluster.plan();
-    assert!(!cluster.state.tasks[&ends].wanted, "a task that keeps ending does not delay the drain of its node");
+    assert!(!cluster.state.tasks[&ends].wanted, "a task that keeps ending must not delay the drain of its node");
     cluster.settle();
     assert_eq!(cluster.spread("web"), [0, 0, 3]);
 
@@ -170,7 +170,7 @@ fn a_drained_node_is_emptied_although_a_copy_elsewhere_or_on_it_keeps_ending() {
     let node = broken.state.tasks.values().next().expect("a task exists").node;
     broken.apply(Command::NodeDrain { node, drain: true });
     broken.settle();
-    assert!(broken.state.tasks.values().all(|t| t.node != node), "a service that never ran does not delay the drain either");
+    assert!(broken.state.tasks.values().all(|t| t.node != node), "a service that never ran must not delay the drain");
 }
 
 #[test]
@@ -201,11 +201,11 @@ fn a_completed_copy_is_not_run_again_after_a_drain_or_a_lost_node() {
     assert_eq!(cluster.plan(), []);
     cluster.apply(Command::NodeRemove(NodeId(2)));
     assert!(!cluster.state.nodes.contains_key(&NodeId(2)));
-    assert_eq!(cluster.plan(), [], "a completed task does not run again when its node is removed");
+    assert_eq!(cluster.plan(), [], "a completed task must not run again when its node is removed");
     assert_eq!(cluster.problems(), [""; 0]);
     cluster.set("job", spec("b", 3));
     cluster.settle();
-    assert_eq!(cluster.spread("job")[..1], [0], "the new version does not run on the drained node");
+    assert_eq!(cluster.spread("job")[..1], [0], "the new version must not run on the drained node");
     assert_eq!(cluster.tasks("job"), ["3:b", "3:b", "3:b"]);
 }
 

@@ -60,13 +60,13 @@ fn two_services_cannot_bring_different_certificates_for_a_host() {
     cluster.set("web", public(&["a.org"], None));
     let blog = Project::parse("blog").expect("a name");
     let refused = cluster.state.check_public(&blog, &BTreeMap::from([("blog/page".to_owned(), other)]));
-    assert!(refused.is_err_and(|why| why.contains("of another project")), "another project cannot replace the certificate");
+    assert!(refused.is_err_and(|why| why.contains("of another project")), "another project must not replace the certificate");
 }
 
 #[test]
 fn all_nodes_serve_public_names_unless_some_have_the_label() {
     let mut cluster = Cluster::new(3);
-    assert!(routes(&cluster, 1).is_empty(), "nothing is public");
+    assert!(routes(&cluster, 1).is_empty(), "expected no routes while no service is public");
     cluster.set("web", public(&["example.org", "www.example.org"], None));
     let served = routes(&cluster, 2);
     let (first, second) = (&served[0], &served[1]);
@@ -103,7 +103,7 @@ fn during_an_update_visitors_always_have_a_task_and_the_old_one_runs_on_for_a_mo
     cluster.plan();
     let orders: Vec<_> = cluster.state.orders_of(NodeId(1)).iter().map(|order| (order.number.0, order.wanted, order.drains)).collect();
     assert_eq!(orders, [(1, false, true), (2, true, false)]);
-    assert_eq!(visited(&cluster), [1], "the new task does not listen yet");
+    assert_eq!(visited(&cluster), [1], "visitors must go to the old task until the new one listens");
     report(&mut cluster, 2, &[8080]);
     assert_eq!(visited(&cluster), [2]);
     // If no other task can take over its visitors, the last task must stop at once, because a new task may be waiting for its port.

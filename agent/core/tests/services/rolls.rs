@@ -45,7 +45,7 @@ fn start_first_keeps_all_copies_and_adds_one() {
         cluster.plan();
         seen.push((count(&cluster, "a"), count(&cluster, "b")));
         let up = cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count();
-        assert!(up >= 3, "at least three copies run: {seen:?}");
+        assert!(up >= 3, "at least three copies must run: {seen:?}");
         cluster.run_orders();
     }
     seen.dedup();
@@ -65,7 +65,7 @@ fn a_copy_in_the_network_of_its_node_stops_before_the_next_one_starts() {
     cluster.set("web", in_network("b"));
     for _ in 0..20 {
         cluster.plan();
-        assert!(cluster.state.tasks_of("web").count() <= 1, "both would open the same port");
+        assert!(cluster.state.tasks_of("web").count() <= 1, "two tasks must not overlap, because both would open the same port");
         cluster.run_orders();
     }
     assert_eq!((count(&cluster, "a"), count(&cluster, "b")), (0, 1));
@@ -172,7 +172,7 @@ fn a_version_that_keeps_failing_stops_the_rollout_and_the_old_one_is_kept() {
     cluster.mark_lost(1);
     cluster.advance(6_000);
     cluster.settle();
-    assert_eq!((count(&cluster, "a"), cluster.spread("web")[0]), (3, 0), "missing copies run the old version");
+    assert_eq!((count(&cluster, "a"), cluster.spread("web")[0]), (3, 0), "replacements for lost copies must run the old version");
 
     cluster.set("web", spec("c", 3));
     cluster.settle();
@@ -251,7 +251,7 @@ fn a_new_copy_may_fail_a_few_times_before_it_runs() {
     let new = cluster.state.tasks_of("web").find(|task| task.version == 2).expect("the new copy starts first").number;
     for restarts in 1..5 {
         cluster.report(new, TaskState::Starting, restarts, "exit code 1");
-        assert_eq!(cluster.plan(), [], "a few failures do not end the update");
+        assert_eq!(cluster.plan(), [], "a few failures must not end the update");
     }
     cluster.settle();
     assert_eq!((count(&cluster, "b"), &cluster.service("web").roll), (1, &Rollout::Done));
@@ -298,7 +298,7 @@ fn waiting_for_room() -> Cluster {
 #[test]
 fn a_rollout_that_takes_too_long_fails() {
     let mut cluster = waiting_for_room();
-    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "no node has room for a new copy");
+    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new copy");
     cluster.advance(10_001);
     cluster.settle();
     assert_eq!(stopped(&cluster), "it was not complete after 10 s: no node has 2 GiB free (most is 1 GiB, on n3)");

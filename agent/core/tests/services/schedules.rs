@@ -1,4 +1,4 @@
-//! Tests the times at which scheduled services run, including after a change of leader, with a wrong clock, and with a lost node.
+//! Tests when scheduled services run. The cases include a change of leader, a wrong clock and a lost node.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::{
@@ -51,7 +51,7 @@ fn a_run_begins_at_each_time_and_its_result_is_kept() {
     cluster.advance(MINUTE);
     assert_eq!(plan(&mut cluster), [1]);
     end(&mut cluster, 1, "exit code 3");
-    assert_eq!(plan(&mut cluster), [0; 0], "a failed run is not repeated");
+    assert_eq!(plan(&mut cluster), [0; 0], "a failed run must not be repeated");
     let failed = "service backup: the run of 1970-01-01 01:50 UTC failed: exit code 3";
     assert_eq!(cluster.problems(), [failed]);
     cluster.advance(10 * MINUTE);
@@ -108,7 +108,7 @@ fn a_time_is_skipped_while_the_previous_run_has_not_ended() {
     }
     assert_eq!((plan(&mut alone), plan(&mut beside)), (vec![], vec![2]));
     end(&mut alone, 1, "");
-    assert_eq!(plan(&mut alone), [0; 0], "the skipped run is not made up later");
+    assert_eq!(plan(&mut alone), [0; 0], "a skipped run must not start later");
     alone.advance(MINUTE);
     assert_eq!(plan(&mut alone), [2]);
 }
@@ -128,9 +128,9 @@ fn a_clock_that_was_ahead_repeats_no_run_and_loses_none() {
         cluster.forget_clock();
         plan(&mut cluster);
         cluster.advance(2 * MINUTE);
-        assert_eq!(plan(&mut cluster), [0; 0], "it has run for this time already");
+        assert_eq!(plan(&mut cluster), [0; 0], "a scheduled time must not get a second run");
         cluster.advance(10 * MINUTE);
-        assert_eq!(plan(&mut cluster), [2], "the next run does not wait for the wrong time to arrive");
+        assert_eq!(plan(&mut cluster), [2], "the next run must not wait until the clock reaches the wrong time again");
     }
 }
 
@@ -163,7 +163,7 @@ fn a_person_can_pause_a_schedule_and_begin_a_run() {
     let now = || Command::ServiceRestart("backup".into());
     assert_eq!(cluster.apply(now()), Outcome::Done);
     assert_eq!(plan(&mut cluster), [1]);
-    assert!(matches!(cluster.apply(now()), Outcome::Refused { code: "invalid", .. }), "it runs already");
+    assert!(matches!(cluster.apply(now()), Outcome::Refused { code: "invalid", .. }), "must be refused while a run is in progress");
     end(&mut cluster, 1, "");
     cluster.advance(10 * MINUTE);
     assert_eq!(plan(&mut cluster), [2], "the schedule continues");
@@ -177,7 +177,7 @@ fn a_service_can_get_a_schedule_and_lose_it() {
     cluster.settle();
     cluster.set("backup", scheduled("*/10 * * * *", false));
     cluster.settle();
-    assert_eq!(cluster.state.tasks.len(), 0, "the tasks from before the schedule end");
+    assert_eq!(cluster.state.tasks.len(), 0, "tasks that predate the schedule must end");
     cluster.advance(10 * MINUTE);
     plan(&mut cluster);
     end(&mut cluster, 3, "");

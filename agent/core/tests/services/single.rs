@@ -78,7 +78,7 @@ fn a_drain_lets_a_single_task_end_by_itself() {
     cluster.apply(Command::NodeDrain { node, drain: true });
     cluster.settle();
     let task = cluster.state.tasks_of(&name).next().expect("it still runs").number;
-    assert_eq!((cluster.tasks(&name).len(), cluster.state.tasks[&task].node), (1, node), "`disco run` is connected to this task");
+    assert_eq!((cluster.tasks(&name).len(), cluster.state.tasks[&task].node), (1, node), "the task must stay: `disco run` is using it");
     cluster.report(task, TaskState::Failed, 0, "ended by signal 9");
     assert_eq!(cluster.plan()[0], Command::ServiceRemove(name));
 }

@@ -142,7 +142,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     let seen = |state, restarts| TaskSeen { state, error: "exit code 7".into(), restarts, ..TaskSeen::pending(number) };
     cluster.apply(Command::TaskSeen { node: NodeId(2), tasks: vec![seen(TaskState::Failed, 0)] });
     assert_eq!(cluster.state.tasks[&number].seen.state, TaskState::Running);
-    assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "it runs");
+    assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "a running task must not be forgotten");
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen(TaskState::Starting, 1)] });
     cluster.run_orders();
     let of = |e: &&disco_core::model::event::Event| e.name.starts_with("task.") || e.name.starts_with("service.");

@@ -150,7 +150,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         assert_eq!(cluster.apply(command.clone()), Outcome::Refused { code, why: why.into() }, "{command:?}");
     }
     cluster.apply(Command::Destroy);
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "a cluster that is being destroyed protects no data");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "volumes must not block the destruction of a cluster");
 }
 
 #[test]
@@ -287,7 +287,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     let why = "there is another volume data, which would be given up".to_owned();
     assert_eq!(change(&mut cluster, restore(1, false)), Outcome::Refused { code: "taken", why });
     assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);
-    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task keeps using the replaced volume");
+    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");
     cluster.settle();
     let order = cluster.state.orders_of(NodeId(1)).remove(0);
     assert_eq!((cluster.tasks("db"), order.volumes), (vec!["1:a".into()], vec![1]));
@@ -298,7 +298,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert!(matches!(early, Outcome::Refused { code: "stale", .. }), "{early:?}");
     cluster.advance(DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Delete { number: 2, early: false })]);
-    assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "its node deletes it now");
+    assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "too late to restore it");
     assert_eq!(complete(&mut cluster), ["data"]);
     assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
     change(&mut cluster, VolumeChange::Forget(2));
@@ -306,7 +306,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data does not block a node's removal");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data must not block a node's removal");
 }
 
 #[test]
@@ -327,7 +327,7 @@ fn an_imported_volume_gets_its_name_when_all_data_is_there() {
     assert_eq!(volume, Some((NodeId(2), 2)));
     cluster.set("web", with("a", &["files"]));
     cluster.settle();
-    assert_eq!(cluster.tasks("web"), ["2:a"], "its service runs where the data is");
+    assert_eq!(cluster.tasks("web"), ["2:a"], "the service must run where its data is");
 }
 
 #[test]

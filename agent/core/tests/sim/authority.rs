@@ -220,7 +220,8 @@ impl World {
         self.authority.orders.get_mut(url).expect("the caller found it").issued_at = Some(now);
     }
 
-    /// Describes a public name that has no certificate, or whose certificate must be renewed soon. `None` if there is no such name.
+    /// Returns a message about a public name that has no certificate, or whose certificate must be renewed soon. `None` if there is no such
+    /// name.
     pub fn missing_names(&self, state: &State, cluster_ms: u64) -> Option<String> {
         let url = Authority::address().url;
         let is_fine = |name: &str, record: &CertificateRecord| {

@@ -30,7 +30,7 @@ const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 
-/// Returns the token as the replica receives it from the driver, once the driver has verified that the client has the secret.
+/// Returns the token in the form that the driver passes to the replica after verifying that the client has the secret.
 pub fn shown(secret: &str) -> ShownToken {
     ShownToken::new(secret, token::key_of(secret))
 }
@@ -56,7 +56,7 @@ pub enum Caller {
     Onlooker,
     /// A joining node with a token that expired long ago.
     TooLate,
-    /// One of many clients that write once at the same time, without a retry (`crowd.rs`).
+    /// One of many simultaneous clients, each of which writes once and does not retry (`crowd.rs`).
     Crowd,
     /// A client that asks to join but has no machine, for example a thief that uses another node's token.
     Thief {
@@ -88,7 +88,7 @@ pub enum Caller {
     },
 }
 
-/// A report in progress. The node sends it to one manager after the other until a manager answers.
+/// A report in progress. The node sends it to one manager after another until one of them answers.
 #[derive(Clone)]
 pub struct Reporting {
     host: usize,
@@ -408,7 +408,7 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 
-    /// Simulates a lookup of the DNS name in each machine's disco.toml, which resolves to the managers.
+    /// Simulates a DNS lookup. Each machine's disco.toml contains a DNS name that resolves to the managers.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
         managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()

@@ -82,7 +82,7 @@ impl World {
         strangers || caller.trusts(server.shown()) && server.trusts(caller.presented())
     }
 
-    /// Stores the CAs from an `Effect::Changed` on the machine.
+    /// Makes the machine store the CAs that an `Effect::Changed` contains.
     pub fn learn_authorities(&mut self, host: usize, authorities: &Authorities) {
         let files = &mut self.machines[host].certificate_files;
         // Leave out the list of administrators, because another driver uses it.
@@ -166,7 +166,7 @@ impl World {
         assert!(opens, "violation: n{host} does not start: it has no key of a CA that it trusts");
     }
 
-    /// Makes the administrator begin a CA change, or ask for the next stage of the current one.
+    /// Makes the administrator either begin a CA change or advance the current change to its next stage.
     pub fn rotate_ca(&mut self) {
         let stage = self.leader().and_then(|leader| self.replica(leader)).and_then(|r| r.state().rotation.as_ref()).map(|r| r.stage);
         let op = match stage {
@@ -218,7 +218,7 @@ impl World {
                 return Some(format!("n{host} does not know which administrators to admit"));
             }
             if !alone || machine.certificate_files.certified.len() != 1 || !signs {
-                return Some(format!("n{host} trusts other CAs than the one in force, or lacks its key ({signs})"));
+                return Some(format!("n{host} trusts a CA other than the current one, or lacks the current key ({signs})"));
             }
         }
         None

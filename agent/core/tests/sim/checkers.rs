@@ -28,7 +28,7 @@ pub struct Checkers {
     pub time_went_back: bool,
     /// The machine on which each task was first started.
     tasks: BTreeMap<u64, usize>,
-    /// The task of each service created by `disco run`.
+    /// For each service that `disco run` created, its only task.
     singles: BTreeMap<String, u64>,
     pub logs: Logs,
     pub linear: Linear,
@@ -65,7 +65,7 @@ struct Register {
 }
 
 impl Checkers {
-    /// Records the leader of a term. True if this term had no known leader before.
+    /// Records the leader of a term. Returns true if this term had no known leader before.
     pub fn leads(&mut self, member: MemberId, term: u64, applied: u64) -> bool {
         let from = self.recovered_at();
         assert!(applied >= from, "violation: member {} leads at {applied}, before the cluster's recovery at {from}", member.0);
@@ -104,7 +104,7 @@ impl Checkers {
         if self.is_lost(floor) { self.registers.get(key).map_or(0, |register| register.kept) } else { floor }
     }
 
-    /// Records that a task starts for a service created by `disco run`, and checks that the service never has a second task.
+    /// For a service that `disco run` created: records that a task starts, and checks that the service never has a second task.
     pub fn runs_single(&mut self, service: &str, task: u64) {
         let first = *self.singles.entry(service.to_owned()).or_insert(task);
         assert!(first == task, "violation: tasks {first} and {task} run for {service}, which may have only one");

@@ -64,7 +64,7 @@ impl What {
     }
 }
 
-/// Each value begins with a unique number of eight bytes.
+/// Returns the unique number that is stored in the first eight bytes of each value.
 pub fn number(value: &[u8]) -> u64 {
     value.first_chunk().map_or(u64::MAX, |bytes| u64::from_le_bytes(*bytes))
 }
@@ -116,7 +116,7 @@ impl World {
     fn was_carried_out(&self, pending: &Pending) -> bool {
         let What::Write(value) = &pending.what else { return false };
         let Some(replica) = self.leader().and_then(|leader| self.replica(leader)) else { return false };
-        // Return false while an upgrade from an earlier release is unfinished. Until then, the cluster remembers only a fixed number of
+        // Return false until the upgrade from an earlier release is finished. Before that, the cluster remembers only a fixed number of
         // clients, so a crowd of other clients would rightly make it forget this client.
         replica.state().allows(KIND_OF_TIME) && replica.state().kv.get(&pending.key).is_some_and(|record| record.value == *value)
     }
@@ -188,7 +188,7 @@ impl World {
                 Some((Act::Read(value.as_deref().map(number)), hint))
             }
             (_, None | Some(Answer::Busy | Answer::Unavailable { .. } | Answer::AskLeader { .. })) => None,
-            (_, Some(other)) => panic!("violation: a client with {} got {other:?}", pending.key),
+            (_, Some(other)) => panic!("violation: a client's request for key {} got {other:?}", pending.key),
         };
         if let Some((act, hint)) = ended {
             if !matches!(pending.what, What::Read { stale: true }) {

@@ -13,7 +13,7 @@ use disco_core::model::ids::Now;
 const WALL_ORIGIN_MS: i64 = 1_760_000_000_000;
 const HOUR_MS: i64 = 3_600_000;
 const DAY_MS: i64 = 24 * HOUR_MS;
-/// The possible skews after a large jump. They model a user who sets the wrong hour, an empty battery that resets the date, and a
+/// The possible skews after a large jump. They model a user who sets the wrong hour, a dead battery that resets the date, and a
 /// correction of the clock (0).
 const LEAPS_MS: [i64; 6] = [HOUR_MS, 300 * DAY_MS, -HOUR_MS, -30 * DAY_MS, 0, 0];
 /// The maximum skew after a small jump. If the history's option `skew_ms` is larger, that option is the maximum.
@@ -24,7 +24,7 @@ pub struct Clock {
     /// The value of `mono` when the process started, at world time `started`.
     pub mono_base: u64,
     pub started: u64,
-    /// How much too fast the clock runs, in parts per million. Negative if the clock runs slow.
+    /// The drift in parts per million: positive if the clock runs fast, negative if it runs slow.
     pub drift_ppm: i64,
     pub skew_ms: i64,
 }

@@ -69,7 +69,7 @@ impl Cloud {
         Launch::New { id, address }
     }
 
-    /// Whether the provider refuses this launch. `capacity`: the maximum number of machines; 0: no limit.
+    /// Whether the provider refuses this launch. `capacity` is the maximum number of machines, or 0 for no limit.
     pub fn refuses(&mut self, operation: OperationId, capacity: u32) -> bool {
         let full = capacity > 0 && self.active() >= capacity as usize;
         let refuses = !self.by_operation.contains_key(&operation) && (full || self.now < self.refuses_until);
@@ -152,7 +152,7 @@ impl Cloud {
         self.instances.iter().filter(|(_, instance)| !instance.vanished).map(seen).collect()
     }
 
-    /// The number of instances that cost money, which means all except the terminated ones.
+    /// The number of instances that cost money, that is, all instances that are not terminated.
     pub fn active(&self) -> usize {
         self.instances.values().filter(|instance| instance.state != InstanceState::Terminated).count()
     }

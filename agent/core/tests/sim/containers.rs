@@ -60,13 +60,14 @@ pub struct Volumes {
     /// The volumes that users want to replace with copies.
     replaced_by_copies: BTreeSet<u64>,
     pub restores: Restores,
-    /// How often a process has begun to use each volume. The simulation has no real data, so this counter represents the volume's content.
+    /// For each volume, how many times a process has begun to use it. The simulation has no real data, so this counter represents the
+    /// volume's content.
     writers: BTreeMap<u64, u64>,
     /// The content that each new volume has received from a move. See `World::data_of`.
     arrived: BTreeMap<u64, String>,
     /// The time stamp of the newest declaration.
     declared_ms: u64,
-    /// Tasks with volumes that were running when the plan stopped them for an update, each with the new image.
+    /// Running tasks that have volumes and that the plan has stopped for an update. The value is the new image.
     replaced: BTreeMap<TaskNumber, String>,
     /// The checks start afresh after they have missed log entries, for example because the entries were lost with a majority. `begin` is
     /// the highest volume number at that moment. Of the volumes up to this number, only those in `kept` still exist.
@@ -104,8 +105,8 @@ impl Volumes {
                 _ => false,
             };
             assert!(may, "violation: volume {number} is given up by {command:?}");
-            // A volume that was replaced from a copy does not count as given up. Its data may be newer than the copy, so its machine must
-            // stay until a user deletes the data.
+            // If a restored copy has replaced a volume, the old volume does not count as given up. Its data may be newer than the copy, so
+            // its machine must stay until a user deletes the data.
             if !matches!(command, Command::Volume(VolumeChange::Filled(_))) {
                 self.given_up.insert(*number);
             }
@@ -178,8 +179,8 @@ impl Volumes {
     }
 }
 
-/// If an update stops this running task, returns the new image that the task's node must already have. `None`: the task stops for another
-/// reason, or its replacement may run on another node. `state` is the state after the leader has stopped the task.
+/// If an update stops this running task, returns the new image that the task's node must already have. Returns `None` if the task stops for
+/// another reason, or if its replacement is free to run on another node. `state` is the state after the leader has stopped the task.
 fn new_image(state: &State, number: TaskNumber) -> Option<String> {
     let task = state.tasks.get(&number).filter(|task| task.seen.state == TaskState::Running)?;
     let others = state.tasks_of(&task.service).filter(|other| other.wanted && other.seen.state == TaskState::Running).count();
@@ -227,8 +228,8 @@ impl World {
         }
     }
 
-    /// Starts the download of an image. If `version` is set, the image is for that future version of the task's service, and not for the
-    /// task.
+    /// Starts the download of an image. If `version` is set, the image is for that future version of the task's service rather than for the
+    /// task itself.
     pub fn fetch(&mut self, host: usize, life: u64, number: TaskNumber, image: Image, version: Option<u64>) {
         let stock = &mut self.machines[host].runtime.stock;
         stock.needed.insert((number, image.name.clone()));
@@ -325,7 +326,7 @@ impl World {
         let Some(host) = to.filter(|host| self.is_up(*host) && self.rng.chance(800)) else { return false };
         let state = self.checkers.machines.state();
         let is_used = state.is_some_and(|state| state.volumes().any(|(_, volume)| volume.number == number));
-        assert!(!is_used, "violation: the data of volume {number} is deleted, and the cluster still has this volume");
+        assert!(!is_used, "violation: the data of volume {number} is deleted, although the cluster still has this volume");
         let stock = &mut self.machines[host].runtime.stock;
         stock.volumes.remove(&number);
         stock.deleted.insert(number);
@@ -445,8 +446,8 @@ impl World {
     /// Simulates a user who gives up the volumes of permanently lost machines. The leader then replaces these machines, if a provider made
     /// them.
     ///
-    /// A running machine may count as permanently lost too. After the loss of a majority, its node may know none of the remaining managers,
-    /// so the node can never reach the cluster again.
+    /// Even a running machine can count as permanently lost. After the loss of a majority, its node might not know any of the remaining
+    /// managers. Such a node can never reach the cluster again.
     pub fn give_up_lost_data(&mut self) {
         let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
         check_tasks_have_their_volumes(state);

@@ -1,4 +1,4 @@
-//! Counts how often each kind of event happened. The counts show whether the simulation has really tested each kind of fault.
+//! Counts how many times each kind of event happened. The counts show whether the simulation has really tested each kind of fault.
 
 macro_rules! counts {
     ($($name:ident $text:literal),* $(,)?) => {
@@ -88,7 +88,7 @@ counts! {
     SnapshotsFailed "snapshots failed",
     CallsLost "calls lost",
     CallRepliesLost "call replies lost",
-    KeyringCallsLost "calls lost that add or remove a member",
+    KeyringCallsLost "lost calls to add or remove a member",
     Launches "instances launched",
     LaunchRepeats "launches repeated",
     LaunchRepliesLost "launch replies lost",

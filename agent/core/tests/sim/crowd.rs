@@ -18,8 +18,8 @@ use disco_core::model::{
 };
 use std::rc::Rc;
 
-/// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, the number of clients that a cluster remembered before commands of
-/// kind 6 were allowed.
+/// The number of clients in the crowd. It exceeds `CLIENTS_MAX_BEFORE`, which is how many clients a cluster remembers until commands of
+/// kind 6 are allowed.
 const CROWD: u64 = 300;
 /// How long the crowd has for its writes. It is long enough for all answers, but ends before the waiting client stops retrying.
 const TAKES_MS: u64 = 1_500;

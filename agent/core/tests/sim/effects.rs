@@ -195,7 +195,7 @@ impl World {
             self.note(10, host as u64, || format!("n{host} cannot write to its disk (full: {full})"));
             let why = if full { "no space left on device" } else { "input/output error" };
             self.input(host, Input::StoreFailed { why: why.into() });
-            // The process must have stopped, because otherwise it would confirm data that is not durable.
+            // A process whose store fails must stop. Otherwise it would confirm data that is not durable.
             assert!(!self.is_up(host), "violation: n{host} still runs after its store failed");
             return;
         }
@@ -440,7 +440,7 @@ impl World {
         }
     }
 
-    /// Passes the entries applied since the last call to the checkers, reading them from the node's disk. Entries that the node got only as
+    /// Reads the newly applied entries from the node's disk and passes them to the checkers. Entries that the node got only as
     /// part of a snapshot are not on its disk and are skipped.
     fn see_entries(&mut self, host: usize) {
         let mut new = Vec::new();

@@ -23,7 +23,7 @@ use disco_core::model::{
 
 /// If the cluster has fewer than `min_nodes` nodes, all tasks must stop or pause within this time.
 const HELD_WITHIN_MS: u64 = 20_000;
-/// How long a daemon stays stopped: too briefly for its node to count as lost.
+/// How long a daemon stays stopped. This is too short for its node to count as lost.
 const AWAY_MS: u64 = 1_000;
 
 /// The running tasks of each machine, with their process ids.
@@ -72,8 +72,8 @@ impl Ending {
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),
             3 if world.options.services => Ending::TooFew(BelowMin::Pause),
-            // After this ending, another node leads. The new leader has a different clock and may decide that an update has timed out. So
-            // this ending needs a history without services.
+            // After this ending, another node leads. The new leader has a different clock and may decide that an update has timed out. This
+            // ending therefore needs a history without services.
             4 if !world.options.services => Ending::Promotion,
             5 => Ending::MajorityLost,
             _ => Ending::Nothing,
@@ -100,7 +100,7 @@ pub fn play_in(world: &mut World) {
     }
 }
 
-/// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and no task may move to another node.
+/// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and must not move to another node.
 fn an_agent_is_away(world: &mut World) {
     // Skip this ending if there is a surplus machine. At this point, a surplus machine can only be the leader's own, and the cluster would
     // terminate it after a change of leader.
@@ -119,8 +119,8 @@ fn an_agent_is_away(world: &mut World) {
     world.counts.add(Count::AgentsAway);
 }
 
-/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. No
-/// existing task may move to the new node.
+/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. Existing
+/// tasks must not move to the new node.
 fn a_node_comes(world: &mut World) {
     let (before, count) = (placement(world), world.workload.target + 1);
     world.note(51, count.into(), || "a person asks for one more node".into());

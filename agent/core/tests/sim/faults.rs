@@ -143,8 +143,8 @@ impl World {
                 self.counts.add(Count::Pauses);
                 let (low, high) = self.options.pause_ms;
                 let until = self.now + self.rng.between(low, high);
-                // Never shorten an earlier pause. Otherwise the events that wait for the old end of the pause would be handled after newer
-                // events.
+                // Never shorten an earlier pause. Otherwise the events that were postponed until the original end of the pause would be
+                // handled after newer events.
                 let machine = &mut self.machines[victim];
                 machine.paused_until = machine.paused_until.max(until);
             }
@@ -227,7 +227,7 @@ impl World {
         self.later(self.options.down_ms, Event::Fault(Fault::Restart(host)));
     }
 
-    /// Whether a majority of the voters' disks remains after the loss of any one disk.
+    /// Whether a majority of the voters' disks would remain if any one disk were lost.
     pub fn can_lose_a_disk(&self) -> bool {
         let Some((since, voters, joint)) = self.checkers.newest_voters() else { return false };
         let seated = |member: &MemberId| {

@@ -1,5 +1,5 @@
-//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit. The seed that reveals the mutant must pass
-//! without the mutant.
+//! Runs the simulator with each mutant. The checkers must find each mutant within a time limit. The seed that reveals a mutant must pass
+//! when the mutant is turned off.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 

@@ -19,9 +19,9 @@ use disco_core::model::{
 };
 use std::{collections::VecDeque, rc::Rc};
 
-/// The only label that a guest's token lets the node choose for itself.
+/// The only label that a guest's token allows the guest to choose.
 pub const OPEN_LABEL: &str = "zone";
-/// The memory in false reports: more than any machine has.
+/// The memory size that a lying node claims. It is more than any machine has.
 pub const CLAIMED_MEMORY: u64 = 1 << 46;
 const TOKEN_TTL_MS: u64 = 3_600_000;
 
@@ -29,7 +29,7 @@ const TOKEN_TTL_MS: u64 = 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
     Memory,
-    /// A label that its token does not allow.
+    /// The node claims a label that its token does not allow.
     Label,
     /// The node claims to run on the instance of another node.
     Instance,
@@ -62,7 +62,7 @@ impl Guests {
 }
 
 impl World {
-    /// Sometimes requests a token for new guests. True if it did.
+    /// Sometimes requests a token for new guests. Returns true if it did.
     pub fn invite(&mut self) -> bool {
         let guests = &self.workload.guests;
         let (nodes, ghosts) = (guests.nodes_left > 0, guests.ghosts_left > 0);

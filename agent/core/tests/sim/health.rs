@@ -1,8 +1,8 @@
 //! Simulates health checks. Programs need some time after their start before they work, and some programs stop working while they run.
 //!
 //! The cluster knows only the results of the health checks, but the simulation knows when a program really worked. So the simulation can
-//! verify two rules. If a service waits for another, it must not start until the other one has worked. An update must not stop a copy
-//! before the copy's replacement works.
+//! verify two rules. If a service waits for another, it must not start until the other one has begun to work. An update must not stop a
+//! copy before the copy's replacement works.
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -50,17 +50,17 @@ pub struct Patient {
 /// The facts against which the simulation verifies the cluster's decisions.
 #[derive(Default)]
 pub struct Truth {
-    /// All tasks that have ever worked, and their services.
+    /// All tasks that have worked at some point, and their services.
     tasks: BTreeSet<TaskNumber>,
     services: BTreeSet<String>,
     /// For each running task: the time stamp at which the state recorded it as running.
     runs_since: BTreeMap<TaskNumber, u64>,
     /// For each service: how many copies an update must keep, over time. The key is the time stamp of each change. The number is 0 if old
-    /// copies may stop first.
+    /// copies are allowed to stop first.
     desired: BTreeMap<String, BTreeMap<u64, usize>>,
 }
 
-/// The maximum age of the state on which the leader based a command, measured when the command is applied.
+/// When a command is applied, the state on which the leader based it is at most this old.
 const PLAN_IS_LATE_MS: u64 = 5_000;
 
 /// Adds health checks to the services in `CHECKED`. If `waits` is set, also makes the first service wait for the second.
@@ -74,7 +74,7 @@ pub fn declare(declaration: &mut Declaration, waits: bool, mutant: Option<Mutant
     if !waits {
         return;
     }
-    // Let the awaited service fit on every node. Otherwise it might never run, and the waiting service could never be updated.
+    // Make sure that the awaited service fits on every node. Otherwise it might never run, and the waiting service could never be updated.
     let awaited = declaration.services.get_mut(CHECKED[1]).filter(|spec| spec.replicas != Replicas::Count(0));
     let Some(awaited) = awaited else { return };
     awaited.labels.clear();
@@ -92,8 +92,8 @@ fn starts_first(service: &ServiceRecord) -> bool {
 }
 
 impl Truth {
-    /// Checks a command against the state before the command. `asked` is true if a user or a script requested the command, and false if the
-    /// leader's plan proposed it.
+    /// Checks a command against the state before it is applied. `asked` is true if a user or a script requested the command, and false if
+    /// the leader's plan proposed it.
     pub fn check(&mut self, state: &State, command: &Command, asked: bool) {
         for service in state.services.values() {
             let desired = if starts_first(service) { state.desired(service) as usize } else { 0 };
@@ -144,7 +144,7 @@ impl Truth {
         if !is_update || !is_steady || !has_room {
             return;
         }
-        // Count a new copy if it has ever worked. If it has failed since, the update is not to blame.
+        // Count a new copy if it has ever worked. If it failed later, the update is not to blame.
         let counts = |other: &&TaskRecord| other.version != service.version || self.tasks.contains(&other.number);
         let others = state.tasks_of(&service.name).filter(|other| other.number != number && other.wanted);
         let left = others.filter(|other| service.spec().health.is_none() || counts(other)).count();
@@ -174,7 +174,7 @@ impl World {
         Some(plan.limits).filter(|_| self.mutant != Some(Mutant::NotChecked))
     }
 
-    /// Returns what the runtime reports about a running task's health checks after the daemon has restarted: the limits, and whether a
+    /// Returns what the runtime tells a restarted daemon about the health checks of a running task: the limits, and whether a
     /// check has passed.
     pub fn found_checks(&self, host: usize, number: TaskNumber) -> (Option<HealthLimits>, bool) {
         self.machines[host].runtime.patients.get(&number).map_or((None, true), |patient| (Some(patient.limits), patient.passed))

@@ -20,7 +20,8 @@ use disco_core::{
 
 /// How long the cluster may take to come to rest after all faults have ended.
 const SETTLE_MAX_MS: u64 = 90_000;
-/// The extra time if the cluster has to abandon a launch. The leader waits this long for such a machine before it launches another one.
+/// The extra time allowed if the cluster has to abandon a launch. The leader waits this long for a machine to join before it launches
+/// another one.
 const ABANDONED_LAUNCH_MS: u64 = 60_000;
 /// If no node leads for this long, a user starts all stopped machines.
 const LEADERLESS_MS: u64 = 8_000;
@@ -69,8 +70,9 @@ pub fn close(world: &mut World) {
     world.counts.add_many(Count::LinearChecked, checked);
 }
 
-/// Checks that a cluster without requests changes nothing: no task moves, no election happens, and no log entry is written. Earlier events
-/// may still have delayed effects, such as a better node replacing a voter. These effects must end within `REST_WITHIN_MS`.
+/// Checks that the cluster changes nothing while it gets no requests: no task moves, no election happens, and no log entry is written.
+/// Earlier events may still have delayed effects, such as the replacement of a voter with a better node. These effects must end within
+/// `REST_WITHIN_MS`.
 fn rest(world: &mut World) {
     world.workload.quiet = true;
     let look = |world: &mut World| {
@@ -139,7 +141,7 @@ fn finish_clients(world: &mut World) {
     let began = world.now;
     while !world.workload.clients_are_idle() {
         world.run_until(world.now + LOOK_EVERY_MS);
-        // Clients ask any node; nodes that do not lead send them to the leader.
+        // Clients can ask any node; nodes other than the leader redirect them to the leader.
         assert!(world.now < began + 60_000, "violation: a client got no answer from a healthy cluster");
     }
 }
@@ -172,7 +174,7 @@ impl World {
         let state = replica.state();
         let desired = self.workload.target;
         if state.desired_nodes != desired {
-            return Some(format!("{desired} nodes are wanted, the state says {}", state.desired_nodes));
+            return Some(format!("{desired} nodes are wanted, but the state says {}", state.desired_nodes));
         }
         if let Some(node) = state.nodes.values().find(|node| node.state != NodeState::Ready) {
             return Some(format!("node {} is {}: {}", node.id, node.state.as_str(), node.reason));
@@ -193,11 +195,11 @@ impl World {
         // The cluster launches no replacement for a machine that accepts no connections, so there may be fewer managers than wanted.
         let least = (self.workload.managers.min(desired) as usize).saturating_sub(hidden);
         if able < least {
-            return Some(format!("{able} nodes may vote, {least} are wanted"));
+            return Some(format!("only {able} nodes can vote, but {least} are wanted"));
         }
         let group = replica.consensus().expect("a leader has a seat").membership();
         let learners = able.min(self.workload.managers as usize) - wanted;
-        // A learner that accepts no connections may keep its seat, as a lost learner does. So do not count it.
+        // A learner that accepts no connections may keep its seat, as a lost learner does. Do not count it.
         let reached = group.learners.iter().filter(|member| state.node_of_member(**member).is_none_or(|node| !self.is_hidden(node.id)));
         if reached.count() != learners {
             return Some(format!("learners are {:?}, {learners} are wanted", group.learners));

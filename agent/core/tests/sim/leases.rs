@@ -1,5 +1,5 @@
-//! Simulates volumes with the option `on_loss`, whose tasks may run only while their node has a lease from the leader. This module also
-//! provides a final test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
+//! Simulates volumes with the option `on_loss`, whose tasks are allowed to run only while their node has a lease from the leader. This
+//! module also provides a final test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
 //!
 //! If the cluster automatically restores a volume on another node, the old volume and the new volume must never be in use at the same time.
 
@@ -28,7 +28,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The script of the ending, and its volumes.
+/// The script that the ending applies, and the volumes that this script uses.
 const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";
 const OWN: [&str; 2] = ["rows", "files"];
 /// The time limit for a copy or a restore. It allows for several failed attempts.
@@ -47,7 +47,7 @@ pub struct RunnersLease {
 pub struct Restores {
     /// Maps each new volume to the old volume that it replaces.
     replaces: BTreeMap<u64, u64>,
-    /// The old volumes whose replacement is complete. No task may use them any more.
+    /// The old volumes whose replacement is complete. Tasks must not use them any more.
     fenced: BTreeSet<u64>,
 }
 
@@ -61,7 +61,7 @@ impl Restores {
         if let Command::Volume(VolumeChange::Filled(_)) = command {
             self.fenced.extend(self.replaces.iter().filter(|(new, _)| present.contains(new)).map(|(_, old)| *old));
         }
-        // A user may bring the old volume back.
+        // Handle the case where a user has brought the old volume back.
         self.replaces.retain(|_, old| !(self.fenced.contains(old) && present.contains(old)));
         self.fenced.retain(|old| !present.contains(old));
     }
@@ -134,7 +134,7 @@ impl World {
         (0..self.machines.len()).flat_map(on).collect()
     }
 
-    /// The number of the ending's first volume.
+    /// The number of the first volume in `OWN`.
     fn kept_volume(&self) -> Option<u64> {
         Some(self.checkers.machines.state()?.volume(OWN[0])?.number)
     }
@@ -183,7 +183,7 @@ pub fn play_in(world: &mut World) {
     assert!(high > 3_000 || world.writers_of(old) == writers, "violation: a short fault has ended a task with a lease");
 }
 
-/// Asks for copies until both volumes have one.
+/// Requests copies until each of the two volumes has one.
 fn copy(world: &mut World) {
     let end = world.now + DONE_WITHIN_MS;
     while let Some(Err(why)) = world.checkers.machines.state().map(|state| state.loss(OWN[0])) {

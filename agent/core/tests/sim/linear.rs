@@ -1,7 +1,7 @@
 //! Checks that the history of one key is linearizable (Herlihy, Wing 1990): some order of its operations must explain all answers.
 //!
 //! The search algorithm is that of Wing and Gong, with Lowe's cache ("Testing for linearizability", 2017). In each step, the search takes
-//! an operation that may come next, and compares the operation's answer with the key's value. It never visits the same state (the set of
+//! an operation that can come next, and compares the operation's answer with the key's value. It never visits the same state (the set of
 //! finished operations, plus the value) twice. An operation without an answer may take effect at any time after it began, or never. The
 //! search first tries the order of the log indexes, so that a correct history needs no long search.
 
@@ -47,8 +47,8 @@ impl Linear {
         let operation = self.keys.get_mut(key).and_then(|key| key.get_mut(&id)).expect("an operation begins before it ends");
         (operation.act, operation.ended, operation.hint) = (act, Some(at), hint);
         if let (Act::Delete(_), true) = (act, self.carried.remove(&id)) {
-            // The operation may have taken effect before the majority was lost, when the key had another value. So ignore whether the
-            // key existed.
+            // The operation may have taken effect before the majority was lost, when the key had another value. We therefore ignore whether
+            // the key existed.
             operation.act = Act::Delete(None);
         }
     }
@@ -71,7 +71,7 @@ impl Linear {
         let mut checked = 0;
         for (key, operations) in &self.keys {
             // Leave out operations that prove nothing: reads without an answer, and unanswered writes whose value was never read. Keep such
-            // writes if a client has deleted the key, because the answer to a deletion shows whether the key existed.
+            // writes, though, if a client has deleted the key, because the answer to a deletion shows whether the key existed.
             let deleted = operations.values().any(|o| matches!(o.act, Act::Delete(_)));
             let was_read =
                 |o: &Operation| operations.values().any(|read| matches!((read.act, o.act), (Act::Read(Some(a)), Act::Write(b)) if a == b));
@@ -101,7 +101,7 @@ pub fn explain(history: &[Operation]) -> Option<Operation> {
     let mut done = Done::new(order.len());
     let mut seen: HashSet<(Done, Option<u64>)> = HashSet::new();
     // The operations taken so far, in order. Each is stored with the key's value before it, so that the search can restore this value when
-    // it goes back.
+    // it backtracks.
     let mut path: Vec<(usize, Option<u64>)> = Vec::new();
     let (mut value, mut ended, mut from) = (None, 0, 0);
     let mut furthest: Option<Operation> = None;
@@ -109,7 +109,7 @@ pub fn explain(history: &[Operation]) -> Option<Operation> {
         if ended == must {
             return None;
         }
-        // An operation may come next if it began before the first of the remaining operations ended.
+        // An operation can come next if it began before any of the remaining operations ended.
         let first_end = order.iter().enumerate().filter(|(i, _)| !done.has(*i)).filter_map(|(_, o)| o.ended).min().unwrap_or(u64::MAX);
         let candidates = || order.iter().enumerate().skip(from).filter(|(_, o)| o.began <= first_end);
         let next = candidates().filter(|(i, _)| !done.has(*i)).find_map(|(i, o)| {
@@ -182,13 +182,13 @@ pub fn check_the_checker() {
         // Two writes that overlap may take effect in either order.
         &[op(w(1), 1, Some(5)), op(w(2), 2, Some(6)), op(r(2), 7, Some(8)), op(r(2), 9, Some(10))],
         &[op(w(1), 1, Some(5)), op(w(2), 2, Some(6)), op(r(1), 7, Some(8))],
-        // The write got no answer, and took effect late.
+        // The second write got no answer, and took effect late.
         &[op(w(1), 1, Some(2)), op(w(2), 3, None), op(r(1), 4, Some(5)), op(r(2), 6, Some(7))],
     ];
     let bad: [&[Operation]; 5] = [
         &[op(w(1), 1, Some(2)), op(Act::Read(None), 3, Some(4))],
         &[op(w(1), 1, Some(2)), op(w(2), 3, Some(4)), op(r(1), 5, Some(6))],
-        // After a read returned the new value, no read may return the old one.
+        // A read returns the old value after another read has returned the new one.
         &[op(w(1), 1, Some(2)), op(w(2), 3, Some(9)), op(r(2), 4, Some(5)), op(r(1), 6, Some(7))],
         // One write took effect twice.
         &[op(w(1), 1, Some(9)), op(r(1), 2, Some(3)), op(w(2), 4, Some(5)), op(r(1), 6, Some(7))],

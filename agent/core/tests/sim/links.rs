@@ -1,4 +1,5 @@
-//! Simulated network links between machines. They deliver Raft messages and snapshots, and report some of the lost messages to the sender.
+//! Simulated network links between machines. They deliver Raft messages and snapshots, and sometimes tell the sender when a message is
+//! lost.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -17,7 +18,7 @@ use disco_core::{
 };
 
 impl World {
-    /// Sends an input to node `to` at `address`. The network may lose it, or deliver it twice.
+    /// Sends an input to node `to` at `address`. The network might lose it, or deliver it twice.
     pub fn post(&mut self, from: usize, to: NodeId, address: &str, make: impl Fn() -> Input) {
         let life = self.machines[from].life;
         let target = self.host_at(address).filter(|host| self.machines[*host].identity.node == to);

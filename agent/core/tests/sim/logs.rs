@@ -24,7 +24,7 @@ const ENTRIES_KEPT: usize = 16_384;
 #[derive(Default)]
 pub struct Logs {
     committed: BTreeMap<u64, Committed>,
-    /// The ceiling (the newest kind of command that may follow), keyed by the log index at which it changed.
+    /// The ceiling (the newest kind of command that later entries are allowed to contain), keyed by the log index at which it changed.
     ceilings: BTreeMap<u64, u32>,
     lost: BTreeSet<NodeId>,
 }
@@ -41,8 +41,8 @@ impl Logs {
         self.ceilings.insert(0, kinds);
     }
 
-    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these entries were lost with a majority of the
-    /// voters.
+    /// Forgets the ceilings that were set by entries between `kept` and `first`, because these entries were lost together with a majority
+    /// of the voters.
     pub fn recovered(&mut self, kept: u64, first: u64) {
         self.ceilings.retain(|index, _| *index <= kept || *index >= first);
     }
@@ -64,7 +64,7 @@ impl Logs {
             self.ceilings.insert(index, allowed.max(*kinds));
         } else {
             let kind = command.kind();
-            assert!(kind <= allowed, "violation: a command of kind {kind} at {index}, where the log allows up to {allowed}: {command:?}");
+            assert!(kind <= allowed, "violation: a command of kind {kind} at {index}, but the ceiling is {allowed}: {command:?}");
         }
     }
 

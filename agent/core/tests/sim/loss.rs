@@ -29,12 +29,12 @@ use disco_core::{
 /// before the minimum has passed.
 const SILENT_MS: (u64, u64) = (8_000, 16_000);
 const STORM_MS: (u64, u64) = (300, 6_000);
-/// The cluster has fewer than this many workers.
+/// The exclusive upper bound for the number of workers.
 const WORKERS_MAX: u64 = 3;
 const BACK_WITHIN_MS: u64 = 2_000;
-/// A membership change that is in progress is completed within this time.
+/// Long enough for a membership change that is in progress to complete.
 const CARRIED_OUT_MS: u64 = 20_000;
-/// It must become safe to restart a lost node within this time: see `is_harmless`.
+/// Within this time, it must become safe to restart a lost node: see `is_harmless`.
 const HARMLESS_WITHIN_MS: u64 = 60_000;
 /// A returning node must learn within this time that it was removed.
 const TOLD_WITHIN_MS: u64 = 20_000;
@@ -53,8 +53,8 @@ pub fn play_in(world: &mut World) {
     world.note(62, 0, || "a majority will be lost".into());
     let managers = *world.rng.pick(&[3, 3, 5]).expect("not empty");
     let nodes = if world.rng.chance(100) { 2 } else { managers + world.rng.below(WORKERS_MAX) as u32 };
-    // Raise the limit of machines. The survivors may have no record of some machines, and these keep running until the cluster finds and
-    // terminates them.
+    // Raise the limit on the number of machines. The survivors may have no record of some machines, and these keep running until the
+    // cluster finds and terminates them.
     world.workload.allow(2 * nodes);
     manage(world, managers);
     world.workload.grow(nodes);
@@ -94,7 +94,8 @@ fn live_on(world: &mut World, loss: &Loss) {
     come_back(world, loss, back);
 }
 
-/// Gives all nodes new seeds if some member has never heard of the recovered manager. That member could not find the manager otherwise.
+/// Gives all nodes new seeds if some member has never heard of the recovered manager. Without new seeds, that member could not find the
+/// manager.
 fn give_seeds_if_needed(world: &mut World) {
     let Some(node) = world.recovering.map(|host| world.machines[host].identity.node) else { return };
     let is_stranger = |host| world.replica(host).is_some_and(|replica| replica.applied() > 0 && !replica.state().nodes.contains_key(&node));
@@ -155,8 +156,8 @@ fn storm(world: &mut World, victims: &[usize], nodes: u32) {
     world.run_until(world.now + wait);
 }
 
-/// Stops all victims at once, some of them permanently. Returns `None` without stopping any if the loss of a majority cannot be arranged,
-/// or if no node with a replicated state would survive.
+/// Stops all victims at once, some of them permanently. Stops nothing and returns `None` if the loss of a majority cannot be arranged, or
+/// if no node with a copy of the replicated state would survive.
 fn strike(world: &mut World, mut victims: Vec<usize>) -> Option<Loss> {
     let group = newest_group(world)?;
     let seats = seats(world, &group);

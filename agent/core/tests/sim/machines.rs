@@ -20,7 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// A measured duration may be off by the fraction `1 / DRIFT`, because monotonic clocks drift by up to 5 %.
 const DRIFT: u64 = 10;
-/// Memory above this size does not make a node a better manager.
+/// Memory beyond this amount does not make a node a better manager.
 const MEMORY_COUNTS_MAX: u64 = 4 << 30;
 /// The time stamps of entries that are committed together rarely differ by more than this.
 const COMMITTED_TOGETHER_MS: u64 = 500;
@@ -54,7 +54,7 @@ impl Machines {
         (self.state.as_ref().and_then(|state| state.noticed.as_ref()), self.noticed_term)
     }
 
-    /// Checks the committed entry at `index`. `proposal` is set if no other member has applied the entry before.
+    /// Checks the committed entry at `index`. `proposal` is set only the first time that any member applies the entry.
     pub fn committed(&mut self, index: u64, proposal: Option<Proposal>, cloud: &Cloud) {
         if index < self.next {
             return;
@@ -80,8 +80,8 @@ impl Machines {
         judge(&before, state, &entry, cloud, self.exact);
     }
 
-    /// If the copy has missed entries, replaces it with `state`. That must be the state of a member that has applied all entries that the
-    /// checks have seen.
+    /// If the copy has missed entries, replaces it with `state`. This happens only if `state` includes every entry that the checks have
+    /// seen.
     pub fn take_over(&mut self, state: &State, applied: u64) {
         if self.state.is_none() && applied + 1 >= self.next {
             (self.state, self.next) = (Some(state.clone()), applied + 1);
@@ -109,7 +109,7 @@ struct Before {
     ready: usize,
     desired: usize,
     launches: Vec<u64>,
-    /// The instance that the entry is about, its node, and since when that node is lost or joining.
+    /// The instance that the entry is about, its node, and the time since which that node has been lost or joining.
     about: Option<(InstanceRecord, Option<NodeRecord>, Option<u64>)>,
 }
 
@@ -150,7 +150,7 @@ fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bo
         Command::InstanceSeen { state, .. } => ends.iter().for_each(|operation| is_gone(*operation, *state, cloud)),
         // Simulated users terminate machines only by removing their nodes.
         Command::NodeRemove(_) if entry.asked => {}
-        Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} must end, but no person asked for it"),
+        Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} is being terminated, but no user asked for it"),
         Command::InstanceSet { .. } | Command::InstanceEnd { .. } => may_end(before, after, entry, exact),
         other => panic!("violation: this command ends a machine: {other:?}"),
     }
@@ -169,11 +169,11 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     let name = instance.id.clone().unwrap_or_else(|| instance.pending_name());
     let stays = ready_managers(after);
     let least = (after.settings.managers as usize).min(before.desired).min(before.ready);
-    assert!(stays >= least, "violation: {name} must end, but then only {stays} nodes that may vote remain, with {} now", before.ready);
+    assert!(stays >= least, "violation: terminating {name} leaves only {stays} of {} nodes that can vote", before.ready);
     if before.wanted.len() > before.desired {
         return;
     }
-    // The node may join after the leader has decided to terminate its machine, but before that command is applied. `InstanceEnd` is then
+    // The node might join after the leader has decided to terminate its machine, but before that command is applied. `InstanceEnd` is then
     // refused. The command that earlier releases use has no such condition, so in that case measure the wait from the launch.
     let has_condition = matches!(entry.command, Command::InstanceEnd { .. });
     let (how, since_ms) = match node {
@@ -183,11 +183,11 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     };
     let lost = node.as_ref().is_none_or(|node| matches!(node.state, NodeState::Lost | NodeState::Joining));
     let (machines, desired) = (before.wanted.len(), before.desired);
-    assert!(lost, "violation: {name} must end: its node is {how}, {desired} nodes are wanted, and there are {machines} machines");
+    assert!(lost, "violation: {name} is terminated although its node is {how} ({desired} nodes wanted, {machines} machines)");
     let after_ms = after.settings.replace_after_ms.expect("every history sets it");
     let lost_ms = entry.stamp_ms.saturating_sub(since_ms);
     let long = !exact || lost_ms + after_ms / DRIFT >= after_ms;
-    assert!(long, "violation: {name} must end: its node is {how} for {lost_ms} ms, replace_after is {after_ms} ms");
+    assert!(long, "violation: {name} is terminated after being {how} for only {lost_ms} ms (replace_after is {after_ms} ms)");
 }
 
 /// Checks that a machine recorded as ended has really ended.
@@ -197,7 +197,7 @@ fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
     assert!(id.is_none(), "violation: {id:?} is recorded as {}, but still runs", state.as_str());
 }
 
-/// A refused launch must not count towards the hourly limit.
+/// Checks that a refused launch does not count towards the hourly limit.
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
     let Some((instance, ..)) = before.about.as_ref().filter(|_| after.allows(KIND_OF_REFUSALS)) else { return };
@@ -206,7 +206,7 @@ fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: 
     let settled = |i: &InstanceRecord| i.ended() || i.id.is_some();
     if counts && !settled(instance) && after.instances.get(&operation).is_none_or(settled) && cloud.refused.contains(&operation) {
         let now = after.launches.len();
-        assert!(now < before.launches.len(), "violation: the refused launch {} counts as one of this hour's {now}", instance.ordinal);
+        assert!(now < before.launches.len(), "violation: the refused launch {} is among the {now} counted this hour", instance.ordinal);
     }
 }
 

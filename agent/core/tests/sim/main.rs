@@ -4,7 +4,7 @@
 //! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]`
 //!
 //! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs for each seed. If a history fails, the
-//! last line of the output is the command that repeats it.
+//! last line of the output is the command that reproduces the failure.
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -145,7 +145,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
     let budget = Duration::from_secs(BUDGET_DEFAULT_S);
     let mut args = Args { run, seed: None, trace: false, play: None, mutants: false, budget };
     while let Some(word) = words.next() {
-        let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} wants a number"));
+        let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
         match word.as_str() {
             "--seed" => args.seed = Some(number()?),
             "--seeds" => args.run.seeds = number()?,
@@ -153,7 +153,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--threads" => args.run.threads = number()?.max(1) as usize,
             "--budget" => args.budget = Duration::from_secs(number()?),
             "--hours" => {
-                let hours: f64 = words.next().and_then(|n| n.parse().ok()).ok_or("--hours wants a number")?;
+                let hours: f64 = words.next().and_then(|n| n.parse().ok()).ok_or("--hours needs a number")?;
                 args.run.until = Some(Instant::now() + Duration::from_secs_f64(hours * 3600.0));
                 args.run.seeds = u64::from(u32::MAX);
             }
@@ -192,7 +192,7 @@ fn seeds_txt() -> impl Iterator<Item = u64> {
     SEEDS_TXT.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok())
 }
 
-/// Whether the run is long enough to contain every fault.
+/// Whether the run is long enough that every fault must have happened in it.
 fn is_whole(args: &Args, results: &Results) -> bool {
     results.histories() >= SEEDS_OF_A_WHOLE_RUN && args.run.origin.mix.is_none()
 }
@@ -273,7 +273,7 @@ fn trace(origin: Origin) -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The last line of a failure: the command that repeats it.
+/// The last line of a failure report: the command that reproduces the failure.
 fn replay(origin: Origin) -> String {
     let mutant = origin.mutant.map(|mutant| format!(" --mutant {}", mutant.name())).unwrap_or_default();
     let mix = origin.mix.filter(|_| mutant.is_empty()).map(|mix| format!(" --mix {}", mix.name())).unwrap_or_default();

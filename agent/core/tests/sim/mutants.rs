@@ -33,8 +33,8 @@ mutants! {
     EarlyPersisted "early-persisted" |o| { group(o); crashes(o); o.disk_ms.1 = o.disk_ms.1.max(20) },
     // Linearizable reads are answered without asking the quorum.
     SkippedReadIndex "skipped-read-index" |o| { group(o); o.partition_every_ms = 2_000; o.think_ms = 20 },
-    // The API signs a certificate for any key that presents a token. The cluster does not notice, because the API passes it the key that
-    // first used the token.
+    // The API signs a certificate for any key that presents a token. The cluster does not notice, because the API tells it that the request
+    // came from the key that first used the token.
     TokenNotBoundToItsKey "token-not-bound-to-its-key" |o| {
         o.steal = 900; o.nodes_max = 5; o.die_every_ms = 2_000; o.call_loss = 200; o.safety_ms = 30_000
     },
@@ -46,12 +46,12 @@ mutants! {
     StaleTermScriptCommandAccepted "stale-term-script-command-accepted" |o| {
         group(o); script(o); o.pause_every_ms = 3_000; o.partition_every_ms = 3_000
     },
-    // A node that returns treats its old stored orders as orders from a leader. It starts tasks that were moved to other nodes.
+    // A returning node treats its old stored orders as orders from a leader. It starts tasks that were moved to other nodes.
     TaskMovedBeforeFencing "task-moved-before-fencing" |o| { workers(o); script(o); o.die_every_ms = 3_000; crashes(o) },
 
     // Every retry of a write has a new request id.
     ForgottenRequestId "forgotten-request-id" |o| { o.call_loss = 200; o.think_ms = 20 },
-    // A daemon that starts again does not find the tasks that still run.
+    // After a restart, the daemon does not find the tasks that are still running.
     TasksNotFound "tasks-not-found" |o| { script(o); crashes(o) },
     // A crash during a write also destroys the preceding entry, which was already durable.
     TornWriteSpoilsMore "torn-write-spoils-more" |o| { group(o); o.crash_in_write = 10; o.down_ms = (50, 1_000) },
@@ -73,7 +73,7 @@ mutants! {
     ProjectForgottenOnTheWay "project-forgotten-on-the-way" |o| { script(o); o.projects = true },
     // The keys of a new CA are kept in memory, but not on disk.
     NewKeysNotSaved "new-keys-not-saved" |o| { group(o); o.rotate_every_ms = 2_000 },
-    // Links do not notice that a byte of a message has changed.
+    // A byte of a message changes in transit, and the network link does not notice.
     MessageChangedOnItsWay "message-changed-on-its-way" |o| group(o),
     // A leader measures each waiting time twice, with its monotonic clock and with the time stamps, and uses the smaller result. This
     // mutant acts as if the leader used the larger result. To get this effect, it makes the monotonic clock jump ahead with the wall clock.
@@ -86,7 +86,7 @@ mutants! {
     OneClockForAll "one-clock-for-all" |o| { group(o); o.leap = 1_000; o.clock_jump_every_ms = 2_000 },
     // After the loss of a majority, the survivor with the shortest log continues, not the one with the newest log.
     ShorterLogRecovered "shorter-log-recovered" |o| loss(o),
-    // The survivor that continues alone restarts and loses the raised term. So it uses terms that the lost managers may have used.
+    // The survivor that continues alone restarts and loses the raised term, so it reuses terms that the lost managers may have used.
     RecoveredInOldTerms "recovered-in-old-terms" |o| loss(o),
     // A survivor that has waited long enough continues alone, although no user asked for it.
     RecoveredBySilence "recovered-by-silence" |o| loss(o),
@@ -94,7 +94,7 @@ mutants! {
     JoinEndsMachine "join-ends-machine" |o| { group(o); o.outsiders = 3 },
     // The driver reports a refused launch as successful.
     RefusedLaunchCounts "refused-launch-counts" |o| { group(o); (o.refuse_every_ms, o.refuse_ms) = (1_000, (1_000, 8_000)) },
-    // The provider reports the memory that a machine claims to have, not the real one.
+    // The provider reports the memory size that a machine claims to have, not its real size.
     SizeByItsOwnWord "size-by-its-own-word" |o| {
         group(o); (o.outsiders, o.lies, o.nodes_max, o.managers, o.safety_ms) = (0, 500, 7, 3, 20_000); calm(o)
     },
@@ -104,7 +104,7 @@ mutants! {
     UnlistedIsEnded "unlisted-is-ended" |o| { group(o); o.forget_every_ms = 2_000 },
     // A newer program writes commands to the log that older programs in the cluster cannot read.
     CeilingIgnored "ceiling-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
-    // The runtime reports an image as fetched when the download begins.
+    // The runtime reports an image as fetched as soon as the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
     // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while the current task still runs.
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
@@ -123,17 +123,17 @@ mutants! {
     // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if the daemon hangs or has
     // restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
-    // A move fills the new volume from its early copy, which was made while the services were still writing.
+    // When a volume is moved, the new volume is filled from the early copy, which was made while the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service waits only for another service to start, although it should wait for that service to be healthy.
     GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // Like an older runtime, the runtime does no health checks. So tasks count as running as soon as their grace period has passed.
+    // The runtime does no health checks, as in older releases, so tasks count as running as soon as their grace period has passed.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
     // The process `discod links` keeps the tasks from its earlier tables, so it forwards connections to tasks that have ended.
     LinksToEndedTasks "links-to-ended-tasks" |o| links(o),
-    // The process `discod links` keeps the callers from its earlier tables. So a service can still call another after the link was removed.
+    // The process `discod links` keeps the callers from its earlier tables, so a service can still call another after the link was removed.
     CallersOfRemovedLinks "callers-of-removed-links" |o| links(o),
     // The state forgets the scheduled time of a service's newest run, so the run is started again.
     RunForgotten "run-forgotten" |o| { script(o); (o.ending_is_schedule, o.older_build, o.upgrade_every_ms) = (true, false, 0) },
@@ -155,7 +155,7 @@ mutants! {
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
     // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
-    // A member that starts does not contact the other managers before it votes.
+    // After it starts, a member votes without first contacting the other managers.
     StartsWithoutAsking "starts-without-asking" |o| { loss(o); calm(o); o.members_return = true },
     // A leader sends no reports to lost nodes.
     LeaderDoesNotAsk "leader-does-not-ask" |o| { loss(o); calm(o); o.members_return = true },
@@ -194,13 +194,14 @@ fn loss(options: &mut Options) {
     (options.safety_ms, options.services) = (4_000, false);
 }
 
-/// Turns off all faults. This is needed because a better node replaces a voter only after the voters have stayed the same for a while.
+/// Turns off all faults. This is needed because the leader replaces a voter with a better node only after the voters have stayed the same
+/// for a while.
 fn calm(options: &mut Options) {
     options.heal();
     (options.crash_all, options.shutdown, options.refuse_every_ms, options.capacity) = (0, 0, 0, 0);
 }
 
-/// A long history with random changes of the services and few other events.
+/// A long history with random changes to the services and few other events.
 fn many_whims(options: &mut Options) {
     calm(options);
     (options.safety_ms, options.clients, options.think_ms, options.value_bytes) = (90_000, 1, 2_000, 8);

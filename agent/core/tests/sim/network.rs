@@ -21,7 +21,7 @@ pub enum Endpoint {
 pub struct Network {
     /// Pairs of machines: no message passes from the first to the second.
     cut: BTreeSet<(usize, usize)>,
-    /// Machines that can call others, but cannot be called.
+    /// Machines that can connect to others, but accept no incoming connections.
     pub hidden: BTreeSet<usize>,
     /// True once machines have changed their addresses and the user has written new seeds into each disco.toml.
     pub has_moved: bool,
@@ -54,7 +54,8 @@ impl Network {
         let symmetric = rng.chance(600);
         counts.add(if symmetric { Count::PartitionsSymmetric } else { Count::PartitionsAsymmetric });
         let side: Vec<bool> = if rng.chance(500) {
-            // Often cut off only one machine. This is the most common case in practice, and it can make a leader lose its leadership.
+            // In half of the cases, cut off only one machine. This is the most common case in practice, and it can make a leader lose its
+            // leadership.
             hosts.iter().map(|host| Some(*host) == alone).collect()
         } else {
             hosts.iter().map(|_| rng.chance(500)).collect()

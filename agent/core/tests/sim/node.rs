@@ -42,7 +42,7 @@ use std::{
 const SET_BACK_AFTER_MS: u64 = 3_000;
 /// Longer than the time for which a client retries a request.
 pub const ANSWERS_KEPT_MS: u64 = 24_000;
-/// The number of clients that the cluster remembers. It is enough for one crowd of clients (`crowd.rs`), but not for two.
+/// The number of clients that the cluster remembers. This is enough for one crowd of clients (`crowd.rs`), but not for two.
 const CLIENTS_MAX: usize = 400;
 /// A limit that is too small for one crowd. A mutant uses it.
 const FEW_CLIENTS: usize = 50;
@@ -71,7 +71,7 @@ pub struct Machine {
     pub full_until: u64,
     /// How much longer each write takes than on other machines.
     pub slow_disk_ms: u64,
-    /// How long its daemon waits for a manager before it follows its last stored orders.
+    /// How long the machine's daemon waits for a manager before it follows its last stored orders.
     pub alone_after_ms: u64,
     /// True if a user has reported to the cluster that this machine is lost permanently.
     pub given_up: bool,
@@ -85,7 +85,7 @@ pub struct Machine {
     /// ended are ignored.
     pub executors: BTreeMap<Project, u64>,
     pub lie: Option<Lie>,
-    /// The newest kind of command that its program understands.
+    /// The newest kind of command that the machine's program understands.
     pub kinds_known: u32,
     /// Set while the machine runs a new program whose upgrade is not confirmed yet.
     pub trial: Option<Trial>,
@@ -97,7 +97,7 @@ pub struct Identity {
     pub node: NodeId,
     pub key: Vec<u8>,
     pub genesis: Option<Genesis>,
-    /// The secret part of the token with which it may join.
+    /// The secret part of the node's join token.
     pub secret: String,
     /// The addresses that the node contacts in order to join. After the join, the last known addresses of the managers.
     pub seeds: Vec<ManagerAddress>,
@@ -197,7 +197,7 @@ fn apply_and_forget_volumes(state: &mut State, index: u64, term: u64, proposal: 
     state.apply(index, term, proposal)
 }
 
-/// A mutant: a move of a volume uses its early copy instead of the last copy, which is made after the services have stopped.
+/// A mutant: a volume is moved using its early copy, instead of the final copy that is made after the services have stopped.
 fn apply_and_keep_early_copy(state: &mut State, index: u64, term: u64, mut proposal: Proposal) -> (u64, Outcome) {
     let early = state.moving().and_then(|moving| moving.next_part()).filter(|part| !part.snapshot.is_empty());
     if let (Command::Volume(VolumeChange::Moved { snapshot, .. }), Some(early)) = (&mut proposal.command, early) {
@@ -303,7 +303,7 @@ impl Machine {
         Build { kinds_known: self.kinds_known, apply }
     }
 
-    /// Starts the `discod` of a node that has joined a cluster, or that creates one.
+    /// Starts the `discod` of a node that has joined a cluster or is about to create one.
     pub fn start(&mut self, boot: u64, mono_base: u64, seed: u64, world: u64) {
         let clock = Clock { mono_base, started: world, drift_ppm: self.drift_ppm, skew_ms: self.skew_ms };
         let forgets = self.disk.mutant == Some(Mutant::ForgottenClient);

@@ -1,7 +1,7 @@
 //! Simulates notices: in some histories, the cluster posts its problems to an external URL, which sometimes does not answer.
 //!
 //! A new leader must not post a problem again if an earlier leader has posted it and recorded that in the log. When the cluster is at rest,
-//! it must also have posted the end of each problem that is over.
+//! it must also have posted a notice for each problem that has been resolved.
 //!
 //! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
 //! changes any more.

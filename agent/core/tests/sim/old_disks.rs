@@ -2,9 +2,9 @@
 //! earlier backup. A *doubled disk*: a second machine (the copy) starts with a copy of the disk of another machine (the original).
 //!
 //! A node can detect these faults only by asking other nodes. Without an answer, an old disk looks like a normal restart, and a copy looks
-//! like a machine that has moved (`docs/decisions/0012`). The other faults often prevent the answer. So the simulation ends such a process
-//! just before it would act without the answer. The scenarios in `returns.rs` do not need this help: there an answer can arrive, and the
-//! node must wait for it.
+//! like a machine that has moved (`docs/decisions/0012`). The other faults often keep the answer from arriving. The simulation therefore
+//! stops an affected process just before it would act without the answer. The scenarios in `returns.rs` do not need this help: there an
+//! answer can arrive, and the node must wait for it.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -18,10 +18,11 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A leader recognizes a copy if it has heard from the original within 3 s. This value is lower, because the leader's clock may run fast.
+/// A leader recognizes a copy if it has heard from the original within 3 s. The limit here is lower, because the leader's clock may run
+/// fast.
 const HEARD_WITHIN_MS: u64 = 2_800;
 
-/// A copy of a data folder, without tasks and volumes.
+/// A copy of a data dir, without tasks and volumes.
 #[derive(Clone)]
 pub struct Backup {
     store: Restored,
@@ -76,7 +77,7 @@ impl World {
         self.old_disks.backups.get(&host).filter(|_| self.workload.ca_keys.len() == 1).cloned()
     }
 
-    /// Makes backups of some machines, and replaces the victim's disk with its backup if the other voters are a majority.
+    /// Makes backups of some machines, and rolls the victim's disk back to its backup, provided that the other voters are a majority.
     pub fn go_back_in_time(&mut self, victim: usize) {
         let leader = self.leader().and_then(|leader| self.consensus(leader)).map(|leader| (leader.last_index(), leader.term()));
         let is_alone = self.old_disks.old.is_none() && self.old_disks.copy.is_none();
@@ -149,8 +150,8 @@ impl World {
         self.host_of(self.machines[host].identity.node) != Some(host)
     }
 
-    /// Whether a report may be delivered. If the sender is a copy and the receiver cannot know that the original is running, the report is
-    /// dropped and the copy is switched off.
+    /// Decides whether a report is delivered. If the sender is a copy and the receiver cannot know that the original is running, the report
+    /// is dropped and the copy is switched off.
     pub fn report_arrives(&mut self, from: usize, to: usize, report: &Report) -> bool {
         let Some(copy) = self.old_disks.copy.as_ref().filter(|copy| copy.host == from) else {
             return !(self.machines[from].gone && self.is_copy(from));
@@ -206,7 +207,7 @@ impl World {
                 self.old_disks.old = None;
             }
         } else if votes(self) && old.answered_in != Some(self.machines[host].life) {
-            self.note(73, host as u64, || format!("n{host} has got no answer about its old disk, and starts again"));
+            self.note(73, host as u64, || format!("n{host} got no answer about its old disk, and restarts"));
             self.counts.add(Count::OldDisksUnanswered);
             self.stop_process(host);
             self.boot_later(host);

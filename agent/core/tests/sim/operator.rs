@@ -2,7 +2,7 @@
 //!
 //! The user asks all surviving managers for their logs, and the survivor with the newest log continues alone. The other managers must
 //! really be lost. That is confirmed either by the provider or by the user, who knows which machines are down. An acknowledged write must
-//! be kept if any responding survivor still has it. A write may be lost only if no survivor has it.
+//! be kept if any responding survivor still has it. Losing a write is acceptable only if no survivor has it.
 //!
 //! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -23,18 +23,18 @@ use disco_core::{
     },
 };
 
-/// The time limit for one node's answer, and the total time limit for getting a survivor to continue.
+/// The time limit for one node's answer, and the time limit for the whole recovery.
 const ANSWER_MS: u64 = 4_000;
 const PATIENCE_MS: u64 = 60_000;
 const AGAIN_MS: u64 = 200;
-/// The probability, in per mille, that the survivor crashes at the moment when it continues alone.
+/// The probability, in per mille, that the survivor crashes just as it begins to continue alone.
 const DIES: u64 = 250;
 const DIES_WITHIN_MS: u64 = 60;
 /// By how much a recovery raises the term. A mutant undoes this.
 const TERMS_AHEAD: u64 = 1 << 10;
 
 impl World {
-    /// Repeats the attempts until a survivor continues alone. Returns its machine.
+    /// Retries the recovery until a survivor continues alone. Returns the survivor's machine.
     pub fn recover(&mut self) -> usize {
         let end = self.now + PATIENCE_MS;
         loop {
@@ -52,8 +52,8 @@ impl World {
 
     fn try_to_recover(&mut self) -> Option<usize> {
         let (mut hosts, mut survivors) = (Vec::new(), Vec::new());
-        // If a survivor crashed while it carried out the request to continue, wait until it runs again. The user knows that its machine is
-        // not lost.
+        // If a survivor crashed in the middle of the recovery, wait until it runs again. The user knows that the survivor's machine is not
+        // lost.
         if self.recovering.is_some_and(|host| !self.is_up(host)) {
             return None;
         }
@@ -103,8 +103,8 @@ impl World {
 
     fn go_on(&mut self, host: usize, lost: Vec<NodeId>) -> Option<usize> {
         self.note(60, host as u64, || format!("n{host} must continue without {lost:?}"));
-        // Replace the list of lost machines from any earlier attempt, whose survivor may have died before it continued. Let the same
-        // survivor crash only once, because it must run for a while before it knows that no leader gets elected.
+        // Overwrite the list of lost machines, because the survivor of an earlier attempt may have died before it could continue. Crash
+        // each survivor only once in a row, because it must run for a while to learn that no leader is being elected.
         let again = self.recovering.replace(host) == Some(host);
         let given_up: Vec<usize> = lost.iter().filter_map(|node| self.host_of(*node)).collect();
         self.machines.iter_mut().enumerate().for_each(|(place, machine)| machine.given_up = given_up.contains(&place));

@@ -1,7 +1,7 @@
 //! The options of a history. As in swarm testing (Groce et al. 2012), each history randomly chooses which faults it has, and how often they
 //! happen.
 //!
-//! If every history had all faults, most histories would reach similar states. Leaving out some faults lets the remaining faults lead to
+//! If every history had all faults, most histories would reach similar states. When some faults are left out, the remaining ones lead to
 //! new states.
 //!
 //! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
@@ -23,7 +23,7 @@ pub struct Options {
     pub remove_every_ms: u64,
     pub prefer_every_ms: u64,
     pub managers_every_ms: u64,
-    /// How often the administrator begins a CA change, or its next stage.
+    /// How often the administrator begins a CA change, or advances it to the next stage.
     pub rotate_every_ms: u64,
     /// `outsiders`: how many machines join with a token that a user created. `lies`: the probability that a machine reports false data.
     /// `ghosts`: the number of join requests that have no machine behind them.
@@ -60,12 +60,12 @@ pub struct Options {
     pub disk_full_ms: (u64, u64),
     pub crash_every_ms: u64,
     pub crash_midway: u64,
-    /// The probability of a crash during a write, and right after a vote was written.
+    /// The probability of a crash during a write, and of a crash right after a vote was written.
     pub crash_in_write: u64,
     pub crash_after_vote: u64,
     pub crash_all: u64,
     pub down_ms: (u64, u64),
-    /// The probability that a crashed process is started again on its own machine. Otherwise the leader must repair it.
+    /// The probability that a crashed process is started again on its own machine. If it is not, the leader must restart it.
     pub supervised: u64,
     pub shutdown: u64,
     pub pause_every_ms: u64,
@@ -108,7 +108,7 @@ pub struct Options {
     pub members_return: bool,
     /// Whether the history ends with a service that has a schedule.
     pub ending_is_schedule: bool,
-    /// Whether there is a script, and services.
+    /// Whether the history has a script and services.
     pub services: bool,
     /// Whether there is a second project, with its own script and services.
     pub projects: bool,
@@ -118,7 +118,7 @@ pub struct Options {
     pub containers: bool,
     pub registry_every_ms: u64,
     pub registry_ms: (u64, u64),
-    /// Whether volumes have `on_loss`. Then the history ends with a fault of a node that has such a volume.
+    /// Whether volumes have the option `on_loss`. If so, the history ends with a fault on a node that has such a volume.
     pub on_loss: bool,
     /// Whether some services have health checks. `waits`: whether one of these services waits until the other is healthy.
     pub health: bool,
@@ -133,7 +133,7 @@ pub struct Options {
     pub whim_every_ms: u64,
     /// Whether machines begin with a program that lacks the newest kind of command, and are then upgraded one after the other.
     pub older_build: bool,
-    /// Whether the cluster posts its problems, and the probability that a post fails.
+    /// Whether the cluster posts notices about its problems. `notices_fail`: the probability that posting a notice fails.
     pub notices: bool,
     pub notices_fail: u64,
     pub upgrade_every_ms: u64,
@@ -278,7 +278,8 @@ impl Options {
         }
     }
 
-    /// Draws the options that were added later. Also shortens most histories, because a fault usually has its effect early or not at all.
+    /// Draws the options that were added to the simulator later. Also shortens most histories, because a fault usually has its effect early
+    /// or not at all.
     pub fn draw_the_rest(&mut self, rng: &mut Rng) {
         if rng.chance(600) {
             self.safety_ms = rng.between(4_000, 12_000);
@@ -373,7 +374,7 @@ impl Options {
     pub fn draw_disks(&mut self, rng: &mut Rng) {
         self.old_disk_every_ms = sometimes(rng, 250, 300, 2_000);
         if self.old_disk_every_ms > 0 {
-            // An old disk needs three voters, and a CA that has not changed.
+            // The old-disk fault requires three voters and a CA that has not changed.
             (self.nodes_max, self.managers, self.rotate_every_ms) = (self.nodes_max.max(3), self.managers.max(3), 0);
             self.safety_ms = self.safety_ms.max(12_000);
         }
@@ -453,7 +454,7 @@ impl Options {
     }
 }
 
-/// Returns a random value between `low` and `high` with a probability of `per_mille` in 1000. Otherwise returns 0.
+/// With a probability of `per_mille` in 1000, returns a random value between `low` and `high`. Otherwise returns 0.
 fn sometimes(rng: &mut Rng, per_mille: u64, low: u64, high: u64) -> u64 {
     if rng.chance(per_mille) { rng.between(low, high) } else { 0 }
 }

@@ -1,7 +1,7 @@
 //! Runs *plays*: short scripts of events and expected results (`tests/raft_scripts`). They run in the simulated world without random
 //! faults.
 //!
-//! Each line is one step. Every wait is limited in simulated time. The checkers observe a play in the same way as a random history.
+//! Each line is one step. Every wait has a timeout in simulated time. The checkers observe a play just as they observe a random history.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -79,7 +79,7 @@ impl Stage {
                 (self.world.workload.managers, self.world.workload.managers_most) = (managers, managers);
                 self.write(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })))
             }
-            // Sets the limit for launches per hour. Once this many machines were launched, no more are launched.
+            // Sets the limit for launches per hour. The cluster stops launching machines when it reaches this limit.
             ["launches", most] => {
                 let most = number(most)? as u32;
                 self.write(Op::Command(Command::Configure(SettingsChange {

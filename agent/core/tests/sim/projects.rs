@@ -1,8 +1,8 @@
 //! A second project on the same cluster, with its own folder. A change in one project must not affect the other.
 //!
-//! Two checks test this. The first check applies the log to a separate copy of the state. An entry for one project must not change the data
-//! of the other project. The second check runs when the cluster is at rest. Each project must then have the modules that the user applied
-//! last.
+//! Two checks verify this. The first applies the log to a separate copy of the state, and verifies that an entry for one project does not
+//! change the other project's data. The second runs when the cluster is at rest, and verifies that each project has the modules that the
+//! user applied last.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more.
 
@@ -46,7 +46,7 @@ impl ReplayedState {
         assert!(before == belongings(&self.state, &other), "violation: {:?} of project {of} changed project {other}", proposal.command);
     }
 
-    /// Continues from a member's state, if the member is ahead because it got a snapshot.
+    /// Adopts a member's state if that member is ahead, which happens when it has received a snapshot.
     pub fn catch_up(&mut self, index: u64, state: &State) {
         if index > self.index {
             (self.index, self.state) = (index, state.clone());

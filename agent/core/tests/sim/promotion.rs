@@ -1,9 +1,9 @@
 //! One possible ending of a history (see `epilogue.rs`): just after a node has become a voter, this node and the leader crash together.
 //! Only the new voter restarts.
 //!
-//! Two of the three voters then run, which is a majority, so they must elect a leader. But the restarted node knows only the data on its
-//! disk. If its disk lacks the newest membership, the node does not know the other running voter. It could learn of that voter only from
-//! the old leader, which stays down.
+//! Two of the three voters are then running. They are a majority, so they must elect a leader. But the restarted node knows only the data
+//! on its disk. If its disk lacks the newest membership, the node does not know the other running voter. It could learn of that voter only
+//! from the old leader, which stays down.
 //!
 //! A *history* is one run of the simulator with one seed.
 
@@ -20,7 +20,7 @@ use disco_core::{
 const VOTERS: usize = 3;
 /// How long a cluster of one node may take to become a cluster of three voters.
 const FORMED_WITHIN_MS: u64 = 90_000;
-/// The maximum time in which two voters elect a leader. It allows for the longest election timeout on both voters, and for one split vote.
+/// Two voters must elect a leader within this time. It allows for the longest election timeout on both voters, and for one split vote.
 const ELECTED_WITHIN_MS: u64 = 12_000;
 const SLOW_MS_MAX: u64 = 900;
 
@@ -29,7 +29,7 @@ pub fn play_in(world: &mut World) {
     manage(world, VOTERS as u32);
     world.workload.grow(1);
     settle(world);
-    // Skip this ending if the cluster still has several voters. That happens if nodes have joined by hand.
+    // Skip this ending if the cluster still has several voters. That happens if a user has added nodes by hand.
     let alone = world.leader().and_then(|leader| world.consensus(leader)).is_some_and(|c| c.membership().voters.len() == 1);
     if alone {
         world.workload.grow(VOTERS as u32);

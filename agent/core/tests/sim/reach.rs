@@ -17,13 +17,14 @@ use disco_core::model::{
     query::{Answer, Query, Request, View},
 };
 
-/// The other nodes must come to rest within this time. It allows for a lost or unreachable voter keeping its seat for up to 60 s.
+/// The other nodes must come to rest within this time. It is this long because a lost or unreachable voter can keep its seat for up to
+/// 60 s.
 const WITHOUT_WITHIN_MS: u64 = 150_000;
 /// The maximum time between the start of a failed connection attempt and the end of the leader's next attempt.
 const TESTED_AGAIN_MS: u64 = 6_000;
 
 impl World {
-    /// Whether a machine accepts no connection from this caller.
+    /// Whether the machine `to` refuses connections from `from`.
     pub fn refuses_calls(&self, from: Endpoint, to: usize) -> bool {
         from != Endpoint::Outside && self.network.hidden.contains(&to)
     }
@@ -32,12 +33,12 @@ impl World {
         self.host_of(node).is_some_and(|host| self.network.hidden.contains(&host))
     }
 
-    /// Whether the leader may still count the node as unreachable, for example because it has only the node's former address.
+    /// Whether the leader might still consider the node unreachable, for example because it knows only the node's former address.
     pub fn was_not_reached(&self, node: NodeId) -> bool {
         self.network.not_reached_at.get(&node).is_some_and(|at| at + TESTED_AGAIN_MS > self.now)
     }
 
-    /// Gives new addresses to this machine, or to all machines at once. Their processes start again.
+    /// Changes the address of `victim`, or of all machines at once, and restarts the affected processes.
     pub fn change_addresses(&mut self, victim: usize) {
         let all = self.rng.chance(400);
         let hosts = if all { self.hosts() } else { vec![victim] };
@@ -94,7 +95,7 @@ pub fn play_in(world: &mut World) {
         let missing = world.missing().or_else(|| is_green(world, host).then(|| "the status names no problem".to_owned()));
         calm = if missing.is_none() { calm + 1 } else { 0 };
         if let Some(missing) = missing.filter(|_| world.now > end) {
-            panic!("violation: n{host} cannot be called, and after {} s the others are not at rest: {missing}", WITHOUT_WITHIN_MS / 1000);
+            panic!("violation: n{host} is unreachable, and the others are not at rest after {} s: {missing}", WITHOUT_WITHIN_MS / 1000);
         }
     }
     world.counts.add(Count::Hidden);

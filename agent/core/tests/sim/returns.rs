@@ -18,7 +18,7 @@ use disco_core::model::{
 };
 
 const ANSWER_MS: u64 = 4_000;
-/// How long the checks watch the cluster. This exceeds a starting member's wait for answers plus the time for an election.
+/// How long the checks watch the cluster. This is long enough for a member to wait for answers at startup, and for an election after that.
 const WATCHED_MS: u64 = 14_000;
 const WITHIN_MS: u64 = 40_000;
 const WRITER: u64 = 3_000;
@@ -40,7 +40,7 @@ pub fn disks_go_back(world: &mut World) {
     let keepers: Vec<usize> = members.iter().copied().filter(|host| votes(host) != has_one_voter).collect();
     let Some(keeper) = world.rng.pick(&keepers).copied() else { return };
     let backups: Vec<_> = members.iter().filter(|host| **host != keeper).map(|host| (*host, world.backup_of(*host))).collect();
-    // Write twice. With the second write, the members store on disk that the first write is committed.
+    // Write twice. The second write makes the members record on disk that the first write is committed.
     if !write(world, 1) || !write(world, 2) {
         return;
     }
@@ -57,7 +57,7 @@ pub fn disks_go_back(world: &mut World) {
     members.iter().for_each(|host| world.later((1, 500), Event::Boot { host: *host }));
     if has_one_voter {
         watch(world, |world| assert!(world.leader().is_none(), "violation: n{leader} leads with an old disk"));
-        assert!(names(world, leader, "disco recover"), "violation: the status of n{leader} does not name its old disk");
+        assert!(names(world, leader, "disco recover"), "violation: the status of n{leader} does not report its old disk");
         world.restore(leader, newest);
         world.boot_later(leader);
     }
@@ -85,16 +85,16 @@ pub fn a_disk_is_doubled(world: &mut World) {
         assert!(nodes.all(|node| node.address != address), "violation: the copy n{copy} has taken the place of n{original}");
     });
     let is_named = |world: &mut World| world.leader().is_some_and(|leader| names(world, leader, &address));
-    until(world, "the status does not name a doubled disk", |world| !world.is_up(original) || is_named(world));
+    until(world, "the status does not report a doubled disk", |world| !world.is_up(original) || is_named(world));
     world.switch_off(copy);
-    until(world, "the status names a copy that has ended", |world| !is_named(world));
+    until(world, "the status still reports a copy that was switched off", |world| !is_named(world));
     settle(world);
     world.counts.add(Count::CopiesNamed);
 }
 
-/// Starts all removed members again at once, with their last disks or with backups. According to their outdated membership, they may be a
-/// majority of the voters. If they can reach the cluster, none of them may become a leader. If they are cut off, they may form a second
-/// cluster, but its status must report a problem. In both cases, they must stop once they reach the real cluster.
+/// Starts all removed members again at once, with their last disks or with backups. According to their outdated membership, they might be a
+/// majority of the voters. If they can reach the cluster, they must not elect a leader. If they are cut off, they are allowed to form a
+/// second cluster, but its status must report a problem. In both cases, they must stop once they reach the real cluster.
 ///
 /// There is one exception. A second cluster may have removed the real leader's node from its own state. It then no longer tries to reach
 /// that node, so it need not report a problem or stop.

@@ -30,7 +30,7 @@ const SAID_EVERY: usize = 5_000;
 /// A run ends after this many failures, because further failures probably have the same cause.
 const FAILURES_MAX: usize = 100;
 
-/// Which seeds to run, and when to end.
+/// Which seeds to run, and when to stop.
 #[derive(Clone)]
 pub struct Run {
     pub origin: Origin,
@@ -93,7 +93,7 @@ pub fn play(origin: Origin) -> Result<history::Outcome, String> {
     .map_err(|panic| text_of(&*panic))
 }
 
-/// The last trace lines of a history that fails.
+/// Replays a failing history and returns its last trace lines.
 pub fn last_lines(origin: Origin) -> String {
     let mut world = World::new(origin, Trace::kept());
     let _ = catch_unwind(AssertUnwindSafe(|| history::play_in(&mut world)));
@@ -131,7 +131,7 @@ pub fn run(run: &Run) -> Results {
                             results.passed += 1;
                         }
                         Err(why) => {
-                            // Print a failure at once, because a long run may be ended early. With a mutant, failures are expected.
+                            // Print a failure at once, because a long run might be interrupted. With a mutant, failures are expected.
                             if run.origin.mutant.is_none() {
                                 println!("seed {seed} FAILED {}", why.lines().next().unwrap_or_default());
                             }

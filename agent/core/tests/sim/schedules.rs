@@ -28,7 +28,7 @@ const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: i64 = 3_600_000;
 const STORM_MS: u64 = 3 * MINUTE_MS;
 const QUIET_MINUTES: u64 = 2;
-/// How late a run may begin. The cluster's time may be wrong by this much.
+/// The longest acceptable delay before a run begins. The cluster's time can be off by this much.
 const LATE_MS: u64 = 15_000;
 /// The possible clock skews.
 const LEAPS_MS: [i64; 6] = [0, 0, 5 * 60_000, -5 * 60_000, HOUR_MS, 300 * 24 * HOUR_MS];
@@ -59,7 +59,7 @@ pub fn play_in(world: &mut World) {
     seen.watch(world, MINUTE_MS);
     let began = wall(world.now, 0);
     seen.watch(world, QUIET_MINUTES * MINUTE_MS + LATE_MS);
-    // A wrong clock may have shown one of these minutes earlier. In that case, the run for that minute happened then, which also counts.
+    // A wrong clock may already have shown one of these minutes. The run for that minute then took place early, and it still counts.
     let minutes = (1..=QUIET_MINUTES).map(|minute| (began / MINUTE_MS + minute) * MINUTE_MS);
     for minute in minutes {
         assert!(

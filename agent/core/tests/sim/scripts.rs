@@ -1,8 +1,8 @@
 //! Simulated scripts. A simulated cluster.js is not JavaScript, but a list of services separated by `;`. For example, `web 3 a …
-//! redis,data;all every b … -` declares the services `web` and `all`. Calls of a script take time and may fail.
+//! redis,data;all every b … -` declares the services `web` and `all`. Calls to a script take time and may fail.
 //!
 //! Each write made by a hook contains the term in which the hook ran. Some writes are delayed, so another leader may have been elected
-//! before they arrive. A write may take effect only in a log entry of the same term.
+//! before they arrive. A write must take effect only in a log entry of its own term.
 
 use crate::{
     calls::Caller,
@@ -36,16 +36,16 @@ pub const FENCED: &str = "term";
 pub const DECLARED: &str = "declared";
 /// A service that is not in any declaration: only hooks create it.
 const EXTRA: &str = "extra";
-/// In the text of a script, this word means that the service has no container and runs a program of the node.
+/// In the text of a script, this word means that the service has no container, and runs a program that is installed on the node.
 const NO_CONTAINER: &str = "-";
 /// In the text of a script, this word means that the container mounts local files from the script's folder.
 const FILES: &str = "./files";
 /// The functions that the script registers, in this order.
 const REGISTERED: [Count; 3] = [Count::TimersFired, Count::EventsHeard, Count::KeyChangesHeard];
 
-/// Writes random modules. If `wild` is set, services may get a program that always fails. Otherwise all services get the program `final`,
-/// which differs from the programs in all earlier modules. If `containers` is set, some services have an image, and some of those services
-/// also have volumes.
+/// Generates random modules. If `wild` is set, services may get a program that always fails. Otherwise all services get the program
+/// `final`, which differs from the programs in all earlier modules. If `containers` is set, some services have an image, and some of those
+/// services also have volumes.
 fn write(rng: &mut Rng, wild: bool, project: &Project, containers: bool) -> BTreeMap<String, String> {
     let mut lines = Vec::new();
     // Only the first project has the service `all`, because it uses a fixed port.
@@ -101,7 +101,7 @@ fn declaration(text: &str) -> Declaration {
     for line in text.split(';').filter(|line| !line.is_empty()) {
         let words: Vec<&str> = line.split_whitespace().collect();
         let [name, copies, program, order, parallel, rollback, memory_mib, zone, deadline_s, container] = words[..] else {
-            panic!("a line of ten words: {line}")
+            panic!("expected a line of ten words: {line}")
         };
         let number = |word: &str| word.parse::<u64>().expect("it was written as a number");
         let replicas = copies.parse().map_or(Replicas::EveryNode, Replicas::Count);
@@ -239,7 +239,7 @@ impl World {
         }
     }
 
-    /// Simulates a user who runs `disco eval` or `disco plan`, which change nothing.
+    /// Simulates a user who runs `disco eval` or `disco plan`, neither of which changes anything.
     pub fn ask_script(&mut self) {
         let to = self.any_host();
         let request = match self.rng.below(2) {
@@ -253,7 +253,7 @@ impl World {
     pub fn onlooker_hears(&mut self, answer: Option<Answer>) {
         match answer {
             Some(Answer::Evaluated { value, error }) => {
-                assert!(!error.is_empty() || value == "1 + 1", "violation: an expression has the value {value}");
+                assert!(!error.is_empty() || value == "1 + 1", "violation: `disco eval` returned the wrong value {value}");
                 self.counts.add(Count::ScriptAnswers);
             }
             Some(Answer::Planned { .. }) => self.counts.add(Count::ScriptAnswers),

@@ -1,7 +1,7 @@
 //! Simulates secrets. The administrator sets them at random moments, and two services need one secret each.
 //!
-//! A node may get only the secrets that its own tasks need. No log entry, snapshot or log line may contain a secret in plain text. When the
-//! cluster is at rest, each task must have been started with the newest value of its secret.
+//! A node must get only the secrets that its own tasks need. Log entries, snapshots and log lines must not contain a secret in plain text.
+//! When the cluster is at rest, each task must have been started with the newest value of its secret.
 //!
 //! The cluster is *at rest* when it has reached the desired state and nothing changes any more. A *mutant* is a deliberate bug that the
 //! checkers must find (`mutants.rs`).
@@ -26,7 +26,7 @@ const MARK: &str = "\u{7f}secret";
 /// The services of the first project that need a secret, and the secret's name.
 const USERS: [(&str, &str); 2] = [("web", "token"), ("db", "password")];
 
-/// The text of a secret that must not be on a disk or in a log.
+/// Returns a value for a secret, marked so that the checks can detect it on a disk or in a log.
 pub fn marked(name: &str, number: u64) -> String {
     format!("{MARK} {name} {number}")
 }
@@ -102,8 +102,8 @@ impl World {
         self.machines[host].runtime.secrets.insert(order.number, secrets);
     }
 
-    /// Describes a running task that was not started with the newest value of its secret, if there is one. A task of an earlier version may
-    /// keep the old value, because there may be no node that can run the new version.
+    /// Describes a running task that was not started with the newest value of its secret, if there is one. A task of an earlier version is
+    /// allowed to keep the old value, because there might be no node that can run the new version.
     pub fn missing_secrets(&self, state: &State, leader: usize) -> Option<String> {
         let secrets = state.secrets.iter().flatten();
         let sealer = Sealer::new(&self.machines[leader].disk.keyring.as_ref()?.secrets_key);

@@ -1,4 +1,5 @@
-//! Checks links between services: which tasks a node's connections may reach, and which services may connect to the tasks of a node.
+//! Checks links between services: which tasks a node's connections can reach, and which services are allowed to connect to the tasks of a
+//! node.
 //!
 //! The simulation has no real connections. It only stores each node's table of links, which the process `discod links` would use to forward
 //! connections. When the cluster is at rest, the checks compare each table with the tasks that really run, and with the links that were
@@ -21,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// Each pair is a service and the service that it calls.
 const LINKS: [(&str, &str); 2] = [("web", "db"), ("all", "web")];
-/// A service has no links while it runs this program. So updates add and remove links.
+/// A service has no links while it runs this program. This way, updates add and remove links.
 const CALLS_NOTHING: &str = "b";
 
 /// Adds links between some of the declared services.

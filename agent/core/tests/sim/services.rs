@@ -1,7 +1,7 @@
 //! Makes random changes to services, as users would, and checks the services once the cluster is at rest.
 //!
-//! When the cluster is at rest, exactly the declared copies must run. A copy may be missing only if no node has room for it. To check this
-//! independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
+//! When the cluster is at rest, exactly the declared copies must run. A missing copy is acceptable only if no node has room for it. To
+//! check this independently, this file computes the free room on the nodes from the state, without using the leader's planning code.
 //!
 //! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
 //! changes any more.
@@ -22,15 +22,15 @@ use disco_core::{
     },
 };
 
-/// The maximum number of placed tasks in one history. If there are more, the plan probably places and stops tasks again and again.
+/// The maximum number of placed tasks in one history. If there are more, the leader is probably placing and stopping tasks in a loop.
 const TASKS_PLACED_MAX: u64 = 500;
 const NAMES: [&str; 3] = ["web", "db", "all"];
 
-/// The node and version of each task, to check that no task moves.
+/// The node and version of each task. Used to check that no task moves.
 pub type Placement = Vec<(TaskNumber, NodeId, u64)>;
 
 impl World {
-    /// A random change of the services, as a user would make it.
+    /// Makes a random change to the services, as a user would.
     pub fn whim(&mut self) {
         let hosts = self.hosts();
         let host = self.rng.pick(&hosts).copied().unwrap_or_default();
@@ -69,7 +69,7 @@ impl World {
         }
     }
 
-    /// Applies the final modules, which give every service a new version with a working program. Also ends the draining of all nodes.
+    /// Applies the final modules, which give every service a new version with a working program. Also stops draining any nodes.
     pub fn settle_services(&mut self) {
         if self.options.services {
             self.set_secrets();
@@ -149,8 +149,8 @@ fn takes(node: &NodeRecord, spec: &ServiceSpec) -> bool {
     node.state == NodeState::Ready && spec.labels.iter().all(|(key, value)| node.labels.get(key) == Some(value))
 }
 
-/// Whether the service has a valid reason to have fewer new copies than wanted: no node has room for another copy, even if an old copy
-/// ended.
+/// Whether the service has a valid reason for having too few new copies: no node has room for another copy, and stopping an old copy would
+/// not make room.
 fn is_blocked(state: &State, service: &ServiceRecord) -> bool {
     let has_room = |without| state.nodes.values().any(|node| suits(state, service, node, without));
     let is_right = |task: &TaskRecord| match task.version == service.version {
@@ -175,7 +175,7 @@ pub fn suits(state: &State, service: &ServiceRecord, node: &NodeRecord, without:
 }
 
 /// Whether the service's volumes allow it to run on this node. Each volume must be on this node or not exist yet. In addition, if another
-/// service has stopped declaring one of the volumes, none of its old tasks may still be using that volume.
+/// service has stopped declaring one of the volumes, all of that service's old tasks must have released the volume.
 fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) -> bool {
     let needs = |name: &str| service.spec().data().any(|needed| needed == name);
     let keeps = |task: &TaskRecord| {
@@ -187,7 +187,7 @@ fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) ->
     !service.spec().data().any(is_elsewhere) && !state.tasks.values().any(keeps)
 }
 
-/// Whether the cluster may refuse this random change, for example because the service does not exist.
+/// Whether this is a random change that the cluster is allowed to refuse, for example because the service does not exist.
 pub fn is_whim(op: &Op) -> bool {
     use ProjectChange::{ModulesRollback, Remove};
     matches!(

@@ -40,9 +40,9 @@ pub struct Runtime {
     pub paused: BTreeSet<TaskNumber>,
     /// Tasks that must not run on this machine, according to a leader.
     unwanted: BTreeSet<TaskNumber>,
-    /// The last daemon process (`Machine::life`) that got orders from a leader.
+    /// The most recent daemon process (`Machine::life`) that got orders from a leader.
     spoken_to: u64,
-    /// The orders that are stored on its disk.
+    /// The orders that are stored on the machine's disk.
     pub assignment: Option<Orders>,
     /// The secrets that each task was given at its most recent start.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
@@ -50,13 +50,13 @@ pub struct Runtime {
     /// The log index of the newest orders that the daemon accepted. A manager reads its orders from its own state, so for a manager this is
     /// the index of that state.
     orders_index: u64,
-    /// The first orders that were stored, for a mutant.
+    /// The first orders that were stored. Only a mutant uses them.
     first_assignment: Option<Orders>,
-    /// The last few orders, for a mutant.
+    /// The last few orders. Only a mutant uses them.
     earlier: VecDeque<Vec<TaskOrder>>,
     pub stock: Stock,
     pub patients: BTreeMap<TaskNumber, Patient>,
-    /// The table of the process `discod links`, which outlives the daemon.
+    /// The table held by `discod links`. That process outlives the daemon.
     pub links: LinkTable,
     /// The tasks that are being stopped because they have failed, each with the reason.
     pub failures: BTreeMap<TaskNumber, String>,
@@ -77,14 +77,14 @@ pub enum TaskStep {
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
     Ends(TaskNumber, u32, Exit),
-    /// The process fails at random, unless all faults have ended by then.
+    /// A random failure of the process. It is ignored if all faults have ended by then.
     Fails(TaskNumber, u32, Exit),
     /// The lease of the process with this pid may have expired.
     Lapses(TaskNumber, u32),
     /// A health check is due for the process with this pid.
     Checks(TaskNumber, u32),
-    /// The download of the image with this name has ended. The first number identifies the daemon process that began it (`Machine::life`).
-    /// If a version is given, the image is for that future version of the service, and not for the task itself.
+    /// The download of the named image has ended. The first number identifies the daemon process that started the download
+    /// (`Machine::life`). If a version is given, the image is for that future version of the service, and not for the task itself.
     Fetched(u64, TaskNumber, String, Option<u64>),
 }
 
@@ -142,7 +142,7 @@ impl World {
             TaskCall::Start { order, secrets, .. } => {
                 let number = order.number;
                 self.started_with(host, &order, secrets);
-                // If the user has given up a machine, it must not start tasks, unless it is still in the cluster. A lost manager stays in
+                // A machine that the user has given up must not start tasks, unless it is still in the cluster. A lost manager stays in
                 // the cluster if it has volumes, and its tasks run again if it returns.
                 let node = self.machines[host].identity.node;
                 let is_known = self.checkers.machines.state().is_some_and(|state| state.nodes.contains_key(&node));
@@ -225,7 +225,7 @@ impl World {
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
                 let runtime = &mut self.machines[host].runtime;
-                // With this mutant, skip the assertion below, so that it is up to the volume checks to find the mutant.
+                // With this mutant, skip the assertion below, so that the volume checks have to find the mutant.
                 if self.mutant == Some(Mutant::VolumeInUseTwice) && runtime.running.contains_key(&number) {
                     return;
                 }
@@ -239,7 +239,7 @@ impl World {
     pub fn task_steps(&mut self, host: usize, step: TaskStep) {
         let (number, event) = match step {
             TaskStep::Execs(life, order) => {
-                // The daemon ended before it allowed the child process to start the program. So the child process ends, too.
+                // The daemon ended before it allowed the child process to start the program, so the child process ends, too.
                 if life != self.machines[host].life || !self.is_up(host) {
                     return;
                 }

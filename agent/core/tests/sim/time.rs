@@ -1,7 +1,7 @@
-//! Checks that time-based decisions stay correct while clocks are wrong. No machine may be replaced too early, no expired token may admit a
-//! node, and the cluster's time must advance.
+//! Checks that time-based decisions stay correct while clocks are wrong. A machine must not be replaced too early, an expired token must
+//! not admit a node, and the cluster's time must advance.
 //!
-//! The simulation knows the real time. When the first member applies a log entry, the checker compares the entry with the real time.
+//! The simulation knows the real time. When a log entry is first applied by any member, the checker compares it with the real time.
 
 use crate::{
     calls::{Caller, shown},
@@ -21,7 +21,7 @@ use std::{collections::BTreeMap, rc::Rc};
 
 /// Once this kind of command is allowed, the cluster can set its time back, and it forgets clients by their age.
 pub const KIND_OF_TIME: u32 = 6;
-/// How long new entries may keep getting the same time stamp.
+/// The longest time for which new entries are allowed to get the same time stamp.
 const STILL_MS_MAX: u64 = 15_000;
 /// Clocks that differ by at most this much are treated as equal. Messages and entries may be delayed by the same amount.
 const SAME_MS: u64 = 20_000;
@@ -29,10 +29,10 @@ const SAME_MS: u64 = 20_000;
 const UNDECIDED_MS_MAX: u64 = 60_000;
 /// A wait may have begun this much earlier than the checker noticed, because processes and disks are slow.
 const LATE_MS: u64 = 500;
-/// Clocks run up to 5 % too fast. So a wait is long enough if it lasted this percentage of the required time.
+/// Clocks run up to 5 % too fast, so a wait counts as long enough if it lasted at least this percentage of the required time.
 const ENOUGH: u64 = 94;
 /// The lifetime of a short-lived token, and the extra time after which the token must certainly be refused. The extra time is needed
-/// because the nodes may lose some of their measured time if they all restart.
+/// because some elapsed time may go uncounted if all nodes restart.
 const SHORT_TTL_MS: u64 = 1_000;
 const EXPIRED_AFTER_MS: u64 = 9_000;
 /// How often the simulation checks whether there is a leader.
@@ -116,7 +116,7 @@ impl World {
         !self.options.older_build || self.replica(host).is_some_and(|replica| replica.state().allows(KIND_OF_TIME))
     }
 
-    /// Time stamps must advance. They may jump ahead only to a time that most voters' clocks show.
+    /// Checks that time stamps advance, and that they jump ahead only to a time shown by the clocks of most voters.
     fn check_stamp(&mut self, entry: &Proposal) {
         let (stamp, now) = (entry.stamp_ms, self.now);
         let leader = self.leader().and_then(|leader| self.consensus(leader));
@@ -157,7 +157,7 @@ impl World {
         (all_right && stamp > right + SAME_MS).then(|| format!("the cluster's time is {} s ahead of all clocks", (stamp - right) / 1000))
     }
 
-    /// Whether a majority of the voters had clocks that showed about the time `stamp`. The exact moment when the entry was written is
+    /// Whether the clocks of a majority of the voters showed approximately `stamp`. The exact moment when the entry was written is
     /// unknown, so recent sets of voters and recent clock settings also count.
     fn most_show(&self, stamp: u64) -> bool {
         let shows = |member: &&MemberId| {
@@ -184,7 +184,7 @@ impl World {
         };
         let Some(waited_ms) = since.map(|since| self.now - since) else { return };
         let enough = waited_ms + LATE_MS >= after_ms * ENOUGH / 100;
-        assert!(enough, "violation: {operation} is replaced after {waited_ms} ms, replace_after is {after_ms} ms");
+        assert!(enough, "violation: {operation} was replaced after {waited_ms} ms, but replace_after is {after_ms} ms");
     }
 
     /// Called every `LED_MS`.

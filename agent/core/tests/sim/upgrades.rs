@@ -22,8 +22,8 @@ const DOWN_MS: (u64, u64) = (10, 400);
 const TRIAL_MS: (u64, u64) = (500, 5_000);
 
 impl World {
-    /// The program for a new machine, identified by the newest kind that it knows. A new machine gets the newest program that runs in the
-    /// cluster.
+    /// Returns the program that a new machine gets: the newest one that runs in the cluster. A program is identified by the newest kind of
+    /// command that it knows.
     pub fn newest_program(&self) -> u32 {
         let first = if self.options.older_build { KINDS_BEFORE_CEILING } else { KINDS_KNOWN };
         let running = (0..self.machines.len()).filter(|host| self.is_up(*host)).map(|host| self.machines[host].kinds_known);
@@ -43,8 +43,8 @@ impl World {
         self.later(DOWN_MS, Event::Boot { host });
     }
 
-    /// Chooses the program that a machine starts. A program on trial is started only once. At the next start, the previous program runs
-    /// again.
+    /// Chooses which program a machine runs when it boots. A program on trial is started only once. At the next start, the previous program
+    /// runs again.
     pub fn choose_program(&mut self, host: usize, life: u64) {
         let machine = &mut self.machines[host];
         match &mut machine.trial {

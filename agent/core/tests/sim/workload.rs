@@ -38,7 +38,7 @@ pub struct Workload {
     max_nodes: u32,
     max_launches: u32,
     pub managers: u32,
-    /// The highest number of managers that was ever allowed.
+    /// The highest value that the setting `managers` has ever had.
     pub managers_most: u32,
     /// The number of nodes that the administrator last requested.
     pub target: u32,
@@ -59,9 +59,9 @@ pub struct Workload {
     pub quiet: bool,
     /// The number of services for which no node has room while the cluster is at rest.
     pub blocked: u64,
-    /// The final modules that the user has applied for each project.
+    /// For each project: the final modules that the user has applied.
     pub folders: crate::projects::Folders,
-    /// The secrets in the last orders that any node got, for a mutant.
+    /// The secrets in the most recent orders sent to any node. Only a mutant uses them.
     pub secrets_sent: disco_core::model::secret::NodeSecrets,
 }
 
@@ -110,12 +110,12 @@ impl Workload {
         self.admin.todo.push_back(Op::Command(Command::Scale(nodes)));
     }
 
-    /// Allows this many instances at the same time.
+    /// Lets the checks accept up to `instances` instances at the same time.
     pub fn allow(&mut self, instances: u32) {
         self.max_nodes = self.max_nodes.max(instances);
     }
 
-    /// Requests this number of nodes, and raises `max_nodes` if necessary.
+    /// Requests a cluster of `nodes` nodes, and raises `max_nodes` if necessary.
     pub fn grow(&mut self, nodes: u32) {
         self.max_nodes = self.max_nodes.max(nodes);
         let change = SettingsChange { max_nodes: Some(self.max_nodes), ..SettingsChange::default() };
@@ -129,7 +129,7 @@ impl Workload {
 
     pub fn check_brakes(&self, cloud: &Cloud) {
         let active = cloud.active();
-        assert!(active <= self.max_nodes as usize, "violation: {active} instances cost money, max_nodes is {}", self.max_nodes);
+        assert!(active <= self.max_nodes as usize, "violation: {active} instances are billed, but max_nodes is {}", self.max_nodes);
         let launches = cloud.by_operation.len();
         assert!(launches <= self.max_launches as usize, "violation: {launches} launches, but the limit is {}", self.max_launches);
     }
@@ -162,8 +162,8 @@ impl Workload {
         self.clients.iter().all(|client| client.current.is_none())
     }
 
-    /// Queues the last requests before the cluster must come to rest: the final number of nodes, and limits that are high enough to reach
-    /// it.
+    /// Queues the last requests before the cluster must come to rest. They set the final number of nodes, and limits that are high enough
+    /// to reach that number.
     pub fn settle(&mut self, nodes: u32, launched: u32) {
         self.patient = true;
         self.max_launches = launched + 40;
@@ -342,8 +342,7 @@ impl World {
     fn steal(&mut self) {
         let known =
             |host: &usize| self.leader().and_then(|leader| self.replica(leader)?.state().nodes.get(&self.machines[*host].identity.node));
-        // Prefer the tokens of joining and lost nodes. These nodes may use their token again, so a thief has the best chance with these
-        // tokens.
+        // Prefer the tokens of joining and lost nodes. These nodes are allowed to reuse their tokens, so this is a thief's best chance.
         let away: Vec<usize> = self
             .hosts()
             .into_iter()

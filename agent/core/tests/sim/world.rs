@@ -1,7 +1,7 @@
 //! The simulated world around the replicas: a queue of events in the order of simulated time, and what each event does.
 //!
-//! All random numbers depend only on the seed, so a seed always gives the same history. An event for a process contains the number of the
-//! process (`Machine::life`). Events for an earlier process are dropped, and events for a paused process wait.
+//! All random numbers depend only on the seed, so a seed always gives the same history. An event for a process carries that process's
+//! number (`Machine::life`). Events for an earlier process are dropped, and events for a paused process are delayed until it resumes.
 //!
 //! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
@@ -59,7 +59,7 @@ pub struct World {
     pub next_id: u64,
     /// The result of the last call that a scripted scenario or the simulated user made with `ask`. `Some(None)`: there was no answer.
     pub heard: Option<Option<Answer>>,
-    /// The machine that the user has asked to continue alone after the loss of a majority.
+    /// After the loss of a majority: the machine that the user has told to continue alone.
     pub recovering: Option<usize>,
     pub mutant: Option<Mutant>,
     queue: BTreeMap<(u64, u64), Box<Event>>,
@@ -190,7 +190,7 @@ impl World {
             queue: BTreeMap::new(),
             queued: 0,
         };
-        // With wrong clocks, time stamps do not show how long something really took.
+        // If clocks are wrong, time stamps do not show how long something really took.
         let clocks = [world.options.skew_ms, world.options.clock_jump_every_ms];
         world.checkers.machines.exact = clocks == [0, 0];
         world.originate();
@@ -280,7 +280,8 @@ impl World {
         self.now = self.now.max(until);
     }
 
-    /// Requeues the events that were waiting for a hanging process. Called when that process is ended, because a new process may now start.
+    /// Requeues the events that were waiting for a hanging process. Called when that process is killed, because a new process can then
+    /// start.
     fn release_waiting(&mut self) {
         for ((_, number), event) in self.queue.split_off(&(FOR_EVER, 0)) {
             self.queue.insert((self.now, number), event);

@@ -162,8 +162,8 @@ fn a_leaders_report_that_a_node_is_alive_does_not_end_draining() {
     log.token("t", HOUR, 1);
     log.join("t", joiner(2));
     let node = NodeId(2);
-    // The user may begin or end draining just before the leader reports that the node is alive, which makes the report outdated. In both
-    // cases below, the user's request decides the node's state.
+    // The user might start or stop draining the node just before the leader reports that the node is alive, which makes the report
+    // outdated. In both cases below, the user's request decides the node's state.
     for (drain, seen, comes_to) in [(true, NodeState::Ready, NodeState::Draining), (false, NodeState::Draining, NodeState::Ready)] {
         log.apply(Command::NodeState { node, state: NodeState::Lost, reason: "silent for 6.0 s".into() });
         log.apply(Command::NodeDrain { node, drain });
@@ -244,11 +244,11 @@ fn a_machine_ends_only_if_the_reason_still_holds_when_the_entry_is_carried_out()
     let operation = launch(&mut log);
     let end = |log: &mut Log, why| code(&log.apply(Command::InstanceEnd { operation, why }));
     log.apply(Command::Scale(2));
-    assert_eq!(end(&mut log, EndReason::TooMany), "stale", "two nodes are wanted now");
+    assert_eq!(end(&mut log, EndReason::TooMany), "stale", "the machine is no longer surplus: two nodes are wanted now");
     log.apply(Command::Join { credential: Credential::Launch(operation), node: Box::new(joiner(2)) });
     assert_eq!(end(&mut log, EndReason::NeverJoined), "stale");
     log.apply(Command::NodeState { node: NodeId(2), state: NodeState::Ready, reason: String::new() });
-    assert_eq!(end(&mut log, EndReason::Lost), "stale", "the node has returned");
+    assert_eq!(end(&mut log, EndReason::Lost), "stale", "the machine must stay, because its node has returned");
     log.apply(Command::Scale(1));
     assert_eq!(end(&mut log, EndReason::TooMany), "ok");
     assert_eq!(log.state.instances[&operation].desired, InstanceDesired::Terminated);
@@ -331,9 +331,9 @@ fn a_retried_request_changes_nothing_and_gets_the_first_answer() {
         let write = |client| log.apply_as(Some(RequestId { client, sequence: 1 }), Command::KvDelete("none".into()));
         (10..10 + CLIENTS_MAX as u64).map(write).filter(|outcome| code(outcome) == "busy").count()
     };
-    assert_eq!(others(&mut log), 1, "there is no room for the last client");
+    assert_eq!(others(&mut log), 1, "only the last client must be refused for lack of room");
     assert_eq!(log.apply_as(id, Command::KvSet { key: "k".into(), value: vec![1] }), Outcome::Done);
-    assert_eq!(log.state.kv["k"].value, vec![2], "the retry is not carried out again");
+    assert_eq!(log.state.kv["k"].value, vec![2], "a retry must not apply the write again");
 
     log.apply(Command::ClientsForget(log.index));
     assert_eq!(log.state.clients.len(), 0);
@@ -342,7 +342,7 @@ fn a_retried_request_changes_nothing_and_gets_the_first_answer() {
     log.state.kinds_allowed = None;
     log.apply_as(id, Command::KvDelete("none".into()));
     assert_eq!(others(&mut log), 0);
-    assert!(log.state.clients.answer(first).is_none(), "the client that was silent for longest is forgotten");
+    assert!(log.state.clients.answer(first).is_none(), "the client that has been silent the longest must be forgotten");
     assert_eq!(log.state.clients.len(), CLIENTS_MAX_BEFORE);
 }
 
@@ -361,12 +361,12 @@ fn an_expired_token_stays_expired_when_time_goes_back() {
 
     log.stamp = 400 * day + HOUR / 2;
     assert_eq!(log.state.stamp_ms, log.stamp);
-    assert_eq!(log.state.nodes[&NodeId(1)].since_ms, 400 * day, "the node still counts as lost for half an hour");
+    assert_eq!(log.state.nodes[&NodeId(1)].since_ms, 400 * day, "the node must still appear to have been lost half an hour ago");
     assert_eq!(code(&log.join("old", joiner(2))), "token_expired");
     assert_eq!(log.state.tokens["long"].expires_ms, 1000 * day, "the token keeps its full lifetime");
     assert_eq!(code(&log.join("new", joiner(3))), "ok");
     log.stamp += HOUR / 2;
-    assert_eq!(code(&log.join("new", joiner(4))), "token_expired", "the token was valid for only another half hour");
+    assert_eq!(code(&log.join("new", joiner(4))), "token_expired", "the token had only half an hour left, so it must have expired");
 
     let before = log.state.clone();
     log.apply(Command::ClockSetBack(log.stamp + HOUR));
@@ -404,7 +404,7 @@ fn a_stored_answer_has_a_limited_length_and_lifetime() {
     let id = RequestId { client: 7, sequence: 1 };
     let asked = Command::InstanceSet { id: "i".repeat(300_000), desired: InstanceDesired::Stopped };
     let before = log.state.encode().len();
-    let Outcome::Refused { code: "not_found", why } = log.apply_as(Some(id), asked.clone()) else { panic!("there is no such instance") };
+    let Outcome::Refused { code: "not_found", why } = log.apply_as(Some(id), asked.clone()) else { panic!("expected `not_found`") };
     assert_eq!(why.len(), REFUSAL_TEXT_BYTES_MAX);
     assert!(log.state.encode().len() < before + 2 * REFUSAL_TEXT_BYTES_MAX);
     assert_eq!(log.apply_as(Some(id), asked), Outcome::Refused { code: "not_found", why }, "a retry gets the same answer");

@@ -14,8 +14,8 @@ fn labels(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// If two nodes want the same name, the first digits of a node's id are appended to its name. So these helpers shift each id to the left,
-/// which makes the ids differ in their first digits.
+/// If two nodes want the same name, the first digits of a node's id are appended to its name. These helpers therefore shift each id to the
+/// left, so that the ids differ in their first digits.
 impl Log {
     fn admit(&mut self, id: u64, name: &str, allowed: &TokenLabels) {
         let token = format!("t{id}");
@@ -52,7 +52,7 @@ fn the_name_of_a_lost_node_is_free_for_its_successor() {
     let mut log = Log::new();
     log.admit(2, "web", &TokenLabels::new());
     log.admit(3, "web", &TokenLabels::new());
-    assert_eq!((log.name(2), log.name(3)), ("web", "web-0003"), "the first one is still there");
+    assert_eq!((log.name(2), log.name(3)), ("web", "web-0003"), "the first node must keep its name while it is alive");
     log.becomes(2, NodeState::Lost);
     log.admit(4, "web", &TokenLabels::new());
     assert_eq!((log.name(2), log.name(3), log.name(4)), ("web-0002", "web-0003", "web"));
@@ -78,5 +78,5 @@ fn a_node_changes_only_the_labels_that_its_token_allows() {
     assert!(matches!(refused, Outcome::Refused { code: "invalid", .. }), "{refused:?}");
     assert_eq!(node(&log), labels(&[("disk", "ssd"), ("zone", "b")]));
     log.apply(Command::NodeDescribe { node: NodeId(1), name: "n1".into(), labels: labels(&[("vault", "yes")]) });
-    assert_eq!(log.state.nodes[&NodeId(1)].labels, labels(&[("vault", "yes")]), "the first node has no token");
+    assert_eq!(log.state.nodes[&NodeId(1)].labels, labels(&[("vault", "yes")]), "no token restricts the labels of the first node");
 }

@@ -76,7 +76,7 @@ const TOKEN: &str = "a join token, DISCO1-…";
 
 /// Returns the key with this name.
 pub fn key_named(name: &str) -> &'static Key {
-    KEYS.iter().find(|key| key.name == name).expect("config asks only for names in the table")
+    KEYS.iter().find(|key| key.name == name).expect("the config module looks up only names that are in the table")
 }
 
 impl Key {

@@ -1,4 +1,4 @@
-//! The configuration of `discod`: flags, `DISCO_*` variables and `disco.toml`. `keys.rs` has the names.
+//! The configuration of `discod`: flags, `DISCO_*` variables and `disco.toml`. `keys.rs` lists the names of all settings.
 //!
 //! A flag overrides a variable, and a variable overrides the file. This module checks all values once, and passes them on as typed values.
 //! An unknown key is an error, because a typo that is silently ignored is hard to find.
@@ -75,7 +75,7 @@ pub struct Config {
     pub heartbeat_interval_ms: u64,
     pub election_timeout_min_ms: u64,
     pub election_timeout_max_ms: u64,
-    /// How long another node may be silent before this node, as the leader, declares it lost.
+    /// While this node is the leader: how long another node may be silent before it is declared lost.
     pub lost_after_ms: u64,
     pub alone_after_ms: u64,
     /// Whether the node's tasks end when the daemon is asked to stop.
@@ -118,8 +118,8 @@ impl fmt::Debug for Secret {
 }
 
 impl Config {
-    /// Reads the command line, the `DISCO_…` environment variables, and the configuration file that either of them names. The function
-    /// `variable` looks up an environment variable.
+    /// Reads the command line, the `DISCO_…` environment variables, and the configuration file, if a flag or a variable names one. The
+    /// function `variable` looks up an environment variable.
     ///
     /// # Errors
     /// A setting is unknown, invalid or missing, two settings conflict, or the file cannot be read.
@@ -178,7 +178,7 @@ impl Config {
         best.map(|(_, ip)| SocketAddr::new(ip, bound.port()).to_string()).ok_or_else(|| ConfigError::NoAddress { interface: interface() })
     }
 
-    /// The token to join with. Only this function reads the token file, so the file may be deleted after the node has joined.
+    /// The token to join with. Only this function reads the token file, so the file can safely be deleted after the node has joined.
     ///
     /// # Errors
     /// The file cannot be read, or contains no token.

@@ -2,8 +2,8 @@
 
 use super::*;
 
-/// Parses a configuration. `words` has the flags and the variables, which are written as `DISCO_NAME=value`. `file` is the text of the
-/// configuration file, or empty if there is no file.
+/// Parses a configuration. `words` contains both flags and variables. A variable is written as `DISCO_NAME=value`. `file` is the text of
+/// the configuration file, or empty if there is no file.
 fn parse(words: &[&str], file: &str) -> Result<Config, String> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (variables, flags): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| word.starts_with("DISCO_"));
@@ -53,7 +53,7 @@ fn a_file_with_many_settings_is_read() {
     assert_eq!(config.cluster_id, Some(ClusterId(0x0123_4567_89ab_cdef)));
     assert_eq!(config.labels.get("zone").map(String::as_str), Some("a"));
     let folder = config.file.as_deref().and_then(Path::parent).expect("the config comes from a file");
-    assert_eq!(config.data_dir, folder.join("data"), "relative paths in a file begin at its folder");
+    assert_eq!(config.data_dir, folder.join("data"), "paths in a file must be relative to the file's folder");
     let Some(ProviderConfig::Local { root, binary }) = &config.provider else { panic!("{:?}", config.provider) };
     assert_eq!((root.clone(), binary.clone()), (folder.join("../.."), folder.join("discod")));
 }
@@ -153,9 +153,9 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D], "name = 'a'\nname = 'b'", &["line 2"]),
     ];
     for (words, file, expected) in cases {
-        let message = parse(words, file).expect_err(&format!("{words:?} {file:?} is not allowed"));
+        let message = parse(words, file).expect_err(&format!("{words:?} {file:?} must be refused"));
         for part in *expected {
-            assert!(message.contains(part), "{words:?} {file:?}: {message:?} does not say {part:?}");
+            assert!(message.contains(part), "{words:?} {file:?}: {message:?} does not contain {part:?}");
         }
     }
     let message = parse(&[D], &format!("# {}\n", "x".repeat(70_000))).expect_err("a large file is refused");

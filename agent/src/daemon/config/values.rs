@@ -151,7 +151,7 @@ impl Raw {
 /// Rust `f64`, and so accepted `+1s`, `.5s` and `1e1s`.
 fn old_duration_ms(text: &str) -> Option<u64> {
     let (number, unit_ms) = text.strip_suffix("ms").map(|number| (number, 1.0)).or_else(|| Some((text.strip_suffix('s')?, 1e3)))?;
-    // A number that does not fit becomes 0 or the largest `u64`, which no setting allows.
+    // An out-of-range number becomes 0 or `u64::MAX`, and no setting allows either value.
     number.parse::<f64>().ok().map(|number| (number * unit_ms) as u64)
 }
 
@@ -165,9 +165,9 @@ fn is_name(text: &str) -> bool {
     (1..=limits::NAME_BYTES_MAX).contains(&text.len()) && text.bytes().all(|b| b.is_ascii_alphanumeric() || b"-_.".contains(&b))
 }
 
-/// Whether the user may configure this `host:port` for a node. The host must be an IPv4 address, an IPv6 address in brackets, or a DNS name
-/// (RFC 1123, section 2.1). [`node::is_address`] is less strict. It cannot be made stricter, because it must give the same result in all
-/// releases.
+/// Whether this `host:port` is valid in a node's configuration. The host must be an IPv4 address, an IPv6 address in brackets, or a DNS
+/// name (RFC 1123, section 2.1). [`node::is_address`] is less strict. It cannot be made stricter, because it must give the same result in
+/// all releases.
 fn is_host_and_port(text: &str) -> bool {
     let Some((host, _)) = text.rsplit_once(':') else { return false };
     let label = |label: &str| {

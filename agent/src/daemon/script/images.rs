@@ -1,7 +1,7 @@
 //! Resolves the image names in a declaration to digests, so that all nodes run exactly the same images.
 //!
 //! The replicated state has the digests of images that users have pushed to the cluster. For all other images, this module asks a registry.
-//! The registry may move a tag like `nginx:1` to a newer image at any time, but only `disco apply` and `disco plan` look for newer images.
+//! A tag like `nginx:1` can point to a newer image at any time, but only `disco apply` and `disco plan` look for newer images.
 //! A new leader also runs the script's `configure`, and this must not update any service. So a new leader reuses the digests of the last
 //! declaration (`ScriptCall::images`).
 
@@ -80,7 +80,7 @@ pub async fn resolve<'a>(
                     log::warn!("service {service} keeps its image {name}: {why}");
                     before
                 }
-                // A name without a registry may refer to an image that exists only on the user's machine. So explain how to push it.
+                // A name without a registry may refer to an image that exists only on the user's machine. Tell the user how to push it.
                 (Err(why), None) if image.registry() == HUB => {
                     let push = format!("docker save {name} | disco image push {name}");
                     return Err(format!("service `{service}`: {why}; if the image is only on your machine: {push}"));

@@ -1,10 +1,10 @@
-//! Runs the projects' scripts. Each call runs in a child process, the executor. After a call, the executor stays idle for a few seconds and
-//! then exits.
+//! Runs the projects' scripts. Each call to a script runs in a child process, the *executor*. After a call, the executor stays idle for a
+//! few seconds and then exits.
 //!
 //! A *lane* is a queue that runs one call at a time. Each project has two lanes: one for its hooks, and one for calls that a user waits for
 //! (`disco plan` and `disco eval`). The lanes are separate because a hook may take minutes, and the user should not have to wait for it.
-//! When a lane starts a call, the idle executors of all other lanes exit. So only one executor exists unless calls overlap. The replica
-//! decides when calls may overlap.
+//! When a lane starts a call, the idle executors of all other lanes exit. As a result, only one executor exists unless calls overlap. The
+//! replica decides when calls may overlap.
 //!
 //! The main loop (`pump.rs`) sends calls and does not wait for their results. If this node stops leading or the project's modules change,
 //! we cancel the running call and kill its executor, because the replica no longer needs the result.
@@ -63,7 +63,7 @@ type Key = (Project, bool);
 pub struct Script(Sender<(Option<Key>, LaneMessage)>);
 
 impl Script {
-    /// Submits a call. When the call has finished, `Input::Scripted { id }` is reported, unless `end` has cancelled the call.
+    /// Submits a call. Its result is reported as `Input::Scripted { id }`, unless `end` cancels the call first.
     pub fn call(&self, id: u64, call: ScriptCall) {
         let asked = is_plan(&call) || matches!(call.hook, Hook::Eval { .. });
         // A closed channel means that the daemon is stopping.
@@ -80,7 +80,7 @@ impl Script {
         }
     }
 
-    /// Ends all executors because the node needs their memory; running calls fail.
+    /// Ends all executors because the node needs their memory. Any running calls fail.
     pub fn shed(&self) {
         if self.0.is_empty() {
             let _ = self.0.try_send((None, LaneMessage::EndForMemory));
@@ -98,7 +98,7 @@ pub struct NodeFacts {
     pub node: NodeId,
     /// Name of the cluster.
     pub cluster: String,
-    /// How many external programs a script may have running at once through the function `run`.
+    /// How many external programs a script may run at the same time with the function `run`.
     pub commands_max: usize,
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
@@ -126,14 +126,14 @@ struct LoadedScript {
     host: ScriptHost,
 }
 
-/// Returns the handle for the main loop, and the future that runs the scripts as long as the daemon runs.
+/// Returns the handle for the main loop, and a future that runs the scripts for the lifetime of the daemon.
 pub fn open<T>(replica: ReplicaHandle, node_facts: NodeFacts) -> (Script, impl Future<Output = T>) {
     let (sender, words) = async_channel::unbounded();
     let lanes = LocalExecutor::new();
     (Script(sender), async move { lanes.run(dispatch(&lanes, &words, &replica, &node_facts)).await })
 }
 
-/// Passes each message to its lane. The first call for a lane creates it.
+/// Passes each message to its lane. A lane is created when its first call arrives.
 async fn dispatch<T>(
     executor: &LocalExecutor<'_>,
     words: &Receiver<(Option<Key>, LaneMessage)>,
@@ -240,7 +240,7 @@ impl Runner {
 
     async fn carry_out(&mut self, call: &ScriptCall, ops: &ScriptFunctions) -> Result<ScriptReport, String> {
         if is_plan(call) {
-            // End this lane's executor first, to keep only one process running.
+            // End this lane's executor first, so that only one process runs at a time.
             self.stop();
             let mut host = self.host_of(call);
             return self.once(&mut host, call, ops).await.map_err(|error| error.in_words()).and_then(|outcome| outcome);

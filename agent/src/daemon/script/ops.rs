@@ -1,5 +1,5 @@
 //! Carries out the functions that a running script calls, for example `cluster.nodes()`. Each write contains the Raft term in which the
-//! script was started, so the cluster refuses the write if another node has become leader since.
+//! script was started, so the cluster refuses the write if another node has become the leader in the meantime.
 
 use super::{
     NodeFacts,
@@ -55,7 +55,7 @@ pub struct ScriptFunctions {
 }
 
 impl ScriptFunctions {
-    /// `sequence` is the sequence number of the previous write request. New requests get the following numbers.
+    /// `sequence` is the sequence number of the previous write request. New requests continue counting from there.
     pub fn new(replica: ReplicaHandle, node_facts: &NodeFacts, call: &ScriptCall, request_client: u64, sequence: u64) -> ScriptFunctions {
         ScriptFunctions {
             replica,
@@ -136,7 +136,7 @@ impl ScriptFunctions {
         }
     }
 
-    /// Resolves when the cluster has this many ready nodes. There is no timeout here: the hook's own time limit applies.
+    /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the hook's own time limit applies.
     async fn scale(&self, nodes: u32) -> Result<Value, String> {
         self.write(Command::Scale(nodes)).await?;
         loop {
@@ -160,7 +160,7 @@ impl ScriptFunctions {
         }
     }
 
-    /// Reads the leader's state. If this node does not lead, or no leader can answer, reads this node's own copy, which may be stale.
+    /// Reads the leader's state. If this node is not the leader, or no leader can answer, reads this node's own copy, which may be stale.
     async fn read(&self, query: Query) -> Result<View, String> {
         match self.ask(Request::Read { stale: false, query: query.clone() }).await {
             Answer::Read { view, .. } => Ok(view),

@@ -21,12 +21,12 @@ const ANSWER_BYTES_MAX: u64 = 256 * 1024;
 #[derive(Clone)]
 pub struct Http {
     agent: Agent,
-    /// The `Retry-After` header of the last response. `instant_acme` does not include it in its errors.
+    /// The `Retry-After` header of the last response. We keep it here, because the errors of `instant_acme` do not include it.
     retry_after: Arc<Mutex<Option<Duration>>>,
 }
 
 impl Http {
-    /// `root`: the root certificate with which to verify the server, as PEM. `None`: trust the root certificates that browsers trust.
+    /// `root`: the root certificate (PEM) that is used to verify the server. `None`: trust the root certificates that browsers trust.
     ///
     /// # Errors
     /// The certificate cannot be read.

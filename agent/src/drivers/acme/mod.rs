@@ -33,7 +33,7 @@ use std::{
 const PATIENCE: Duration = Duration::from_secs(15);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 
-/// Carries out one step. Returns the call's domain name (empty if it has none) and the result. `evaluate` calls the DNS functions of
+/// Carries out one step. Returns the domain name from `call` (empty if there is none) and the result. `evaluate` calls the DNS functions of
 /// cluster.js: see `drivers/dns`.
 pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certified) {
     match call {
@@ -55,7 +55,7 @@ pub fn carry_out(call: &CertificateCall, evaluate: Evaluate) -> (String, Certifi
     }
 }
 
-/// Generates the account's key. The account itself is registered later, with the first order at each authority.
+/// Generates the account's key. The account itself is registered later, when the first order is placed with each authority.
 fn make_account() -> Certified {
     match KeyPair::generate() {
         Ok(key) => Certified::AccountMade { thumbprint: thumbprint(key.public_key_raw()), key: SecretValue::new(key.serialize_der()) },
@@ -210,7 +210,7 @@ fn validity(certificate: &[u8]) -> Result<(u64, u64), String> {
     Ok((at(parsed.validity().not_before), at(parsed.validity().not_after)))
 }
 
-/// Converts an error to the result of the step, which says whether the order has failed or may be tried again.
+/// Converts an error to a step result. The result says whether the order has failed for good or can be tried again.
 fn failure(authority: &str, http: &Http, error: Error) -> Certified {
     let (host, wait_ms) = (host_of(authority), http.retry_after().map(milliseconds));
     match error {

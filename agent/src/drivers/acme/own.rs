@@ -26,7 +26,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     // Leave out the libraries' error messages. They quote the input, which would leak the private key into the cluster's status.
     let parts = pem::parse_many(value.as_bytes()).map_err(|_| "it is not PEM, or a part of it is damaged")?;
     let (chain, others): (Vec<Pem>, Vec<Pem>) = parts.into_iter().partition(|part| part.tag() == "CERTIFICATE");
-    let first = chain.first().ok_or("it has no certificate, which begins with -----BEGIN CERTIFICATE-----")?.contents();
+    let first = chain.first().ok_or("it has no certificate (a block that begins with -----BEGIN CERTIFICATE-----)")?.contents();
     let key = others.iter().find(|part| part.tag().ends_with("PRIVATE KEY")).ok_or("it has no private key")?;
     if key.tag() == "ENCRYPTED PRIVATE KEY" || key.headers().iter().any(|(header, _)| header == "DEK-Info") {
         return Err("its private key has a passphrase: `openssl pkey` removes it".into());
@@ -88,7 +88,8 @@ mod tests {
             ("example.org", format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)), "it"),
             ("example.org", format!("{}{chain}", key.replacen("KEY-----", "KEY----", 1)), "it"),
         ] {
-            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases only check that no error shows the key.
+            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases check only that no error message
+            // reveals the key.
             let why = match read(name, text) {
                 Ok(_) if expected == "it" => continue,
                 read => read.expect_err(expected),

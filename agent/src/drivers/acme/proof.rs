@@ -49,7 +49,7 @@ impl<'a> Proof<'a> {
         Ok(Ok(self.given.borrow().len() > before))
     }
 
-    /// Removes the records. If that fails, the records stay, which is harmless.
+    /// Removes the records. A failure is only logged, because leftover records are harmless.
     pub async fn remove(&self, order: &mut Order) {
         let mut authorizations = order.authorizations();
         while let Some(Ok(mut authorization)) = authorizations.next().await {

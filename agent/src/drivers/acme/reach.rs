@@ -1,5 +1,5 @@
-//! Checks whether a domain name points to this cluster. The check sends the same request as a certificate authority (http-01, RFC 8555,
-//! 8.3).
+//! Checks whether a domain name points to this cluster. The check sends the same request that a certificate authority would send (http-01,
+//! RFC 8555, 8.3).
 //!
 //! We check this ourselves before we order a certificate, because an authority allows only a few failed validations per hour. Our check
 //! also reports which address is wrong. Often the cause is a forgotten AAAA record.

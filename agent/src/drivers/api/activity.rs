@@ -9,9 +9,9 @@ use std::sync::{
 /// What caused the work.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Work {
-    /// A request caused it: more requests are likely to follow.
+    /// Work caused by a request. More requests are likely to follow.
     Asked,
-    /// Occasional work of the node itself, for example applying a change or reading a response from the provider.
+    /// Occasional work that the node does on its own, for example applying a change or reading a response from the provider.
     Routine,
 }
 
@@ -40,7 +40,7 @@ impl Activity {
         let _ = self.note.try_send(());
     }
 
-    /// Waits for the next signal. If several signals came since the last call, returns `Asked` if any of them was `Asked`.
+    /// Waits for the next signal. Signals since the last call are combined: the result is `Asked` if any of them was `Asked`.
     pub async fn wait(&self) -> Work {
         self.noted.recv().await.expect("`self` also holds the sender");
         if self.asked.swap(false, Ordering::Acquire) { Work::Asked } else { Work::Routine }

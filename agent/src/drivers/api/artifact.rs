@@ -1,8 +1,9 @@
 //! `GET /artifact/<sha256>`: a machine that is about to join downloads the daemon's program from an existing node.
 //!
 //! As with the gRPC call `Join`, the caller needs no certificate. Instead it sends a *pass*, a credential that it derives from its join
-//! token. The pass allows only this download, and is valid as long as the token is. A download does not use up the token. Requests with a
-//! wrong pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at once, and each has a time limit.
+//! token. The pass allows only this download, and stays valid for as long as the token does. A download does not use up the token. Requests
+//! with a wrong pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at once, and each has a time
+//! limit.
 
 use super::{
     Api,
@@ -117,8 +118,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// Returns the token from which the pass was derived. Also accepts a plain token, because machines that an earlier release launched send
-/// the token itself.
+/// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by an earlier release send the
+/// token instead of a pass.
 fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
     match text.parse::<pki::FetchPass>() {
         Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),
@@ -186,12 +187,12 @@ mod tests {
         let mut sending = Sending::begin(&spawner, chunks, place, Duration::from_millis(50));
         block_on(spawner.0.run(async {
             file.send(Ok(Bytes::from_static(b"piece"))).await.expect("the channel has a receiver");
-            // The slot is free although `sending` still exists and was never polled.
+            // The slot should become free, even though `sending` still exists and has never been polled.
             let _next = places.acquire().await;
             assert!(file.is_closed(), "the file should no longer be read");
             assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is data"), "piece");
             let ended = sending.next().await.expect("the stream should report an error, not just end");
-            assert_eq!(ended.expect_err("the rest is missing").kind(), io::ErrorKind::TimedOut);
+            assert_eq!(ended.expect_err("the download should have timed out").kind(), io::ErrorKind::TimedOut);
         }));
     }
 }

@@ -1,4 +1,4 @@
-//! Authorization: identifies the caller of each service method and checks what it may do.
+//! Authorization: identifies the caller of each service method and checks what that caller may do.
 //!
 //! TLS has already proved that the caller holds the key of its certificate. `CallerVerifier` knows whether the certificate's owner still
 //! belongs to the cluster, and in which role. A manager has the rights of an administrator, because it holds the CA keys and could issue an
@@ -107,7 +107,7 @@ impl Authorizer {
         !self.callers.access().authorities.trusted.is_empty()
     }
 
-    /// The administrators that are accepted; `None` while the cluster keeps no list of them.
+    /// The administrators whose certificates are accepted; `None` while the cluster keeps no list of them.
     pub fn admins(&self) -> Option<AdminAccess> {
         self.callers.access().authorities.admins.clone()
     }

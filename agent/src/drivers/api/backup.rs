@@ -1,5 +1,5 @@
-//! Handles backups of the cluster's state. Encrypts backups before a user downloads them or they are uploaded to the bucket, and receives
-//! backups to restore.
+//! Handles backups of the cluster's state. Encrypts backups for download by a user or for upload to the bucket. Also receives the backups
+//! that users want to restore.
 
 use super::{Api, programs, tasks::logs::Replies};
 use crate::{

@@ -1,8 +1,8 @@
 //! Makes and restores backup copies of volumes. The leader connects two sides: a process on the volume's node, which reads or fills the
 //! volume, and the node or bucket that stores the volume's repository of copies.
 //!
-//! All data passes through the leader, so the two nodes never connect to each other. As with all other work on volumes, each node therefore
-//! has to trust only managers.
+//! All data passes through the leader, so the two nodes never connect to each other. A node therefore does not need to trust anyone but the
+//! managers, as with all other work on volumes.
 
 use super::{
     Api,
@@ -95,7 +95,7 @@ fn with_signs(outputs: Outputs) -> Outputs {
     }))
 }
 
-/// Returns the password with which a user can open a repository in `restic`. Only managers can derive the password.
+/// Returns the password that a user needs in order to open a repository with `restic`. Only managers can derive the password.
 ///
 /// # Errors
 /// There is no such repository, or this node is no longer a manager.
@@ -107,7 +107,7 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     Ok(disco_copies::Secret(secret).password())
 }
 
-/// Deletes a repository of this node.
+/// Deletes a repository that is stored on this node.
 ///
 /// # Errors
 /// A disk error occurred.
@@ -135,7 +135,7 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
     v1::VolumeOutput { output: Some(Out::Piece(piece)) }
 }
 
-/// Gives access to the files of a repository.
+/// Serves requests for the files of a repository.
 fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
@@ -152,7 +152,7 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
-/// Starts the process that copies a volume, or fills it, and passes on its messages.
+/// Starts the process that copies or fills a volume, and forwards the messages to and from that process.
 async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let broken =
         |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
@@ -254,10 +254,10 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
     done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
 }
 
-/// Limits the transfer rate: waits for the time that it takes to send `bytes` at `rate` bytes per second. `free_at` is the time at which
+/// Limits the transfer rate: waits as long as it would take to send `bytes` at `rate` bytes per second. `free_at` is the time at which
 /// the wait for the previous bytes ended.
 async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
-    // Timers fire late, so let the transfer make up for at most 50 ms of delay.
+    // Timers can fire late. Let the transfer catch up afterwards, but by no more than 50 ms.
     let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
     *free_at = earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
     async_io::Timer::at(*free_at).await;

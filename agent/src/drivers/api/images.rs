@@ -26,10 +26,10 @@ use std::{
 };
 use tonic::Status;
 
-/// How often a node that copies an image reports its progress.
+/// How often a node reports its progress while it copies an image.
 const TELL_EVERY: Duration = Duration::from_millis(500);
 
-/// The digests and sizes of an image's documents (its JSON files), from this node or from another one.
+/// Returns the digests and sizes of an image's documents (its JSON files). If this node lacks the image, it may ask other nodes.
 ///
 /// # Errors
 /// The digest is malformed.
@@ -65,7 +65,7 @@ pub(super) async fn file(api: &Api, asked: v1::ImageFileRequest) -> Result<Repli
         None if may_ask_others(api, &query) => relay(api, image, file, asked.offset).await?,
         None => return Err(refuse("not_found", "this node does not have that file")),
     };
-    // Limit the time of the stream, so that a caller that stops reading does not block other callers. If the time runs out, the caller asks
+    // Limit the stream's duration, so that a caller that stops reading does not block other callers. If the time runs out, the caller asks
     // again for the rest of the file.
     let sending = Sending::begin(api.peers.spawner(), chunks, place, Duration::from_millis(ARTIFACT_FETCH_MS_MAX));
     Ok(Box::pin(sending.map(|chunk| match chunk {
@@ -95,8 +95,8 @@ async fn relay(api: &Api, image: Digest, file: Digest, offset: u64) -> Result<Re
     Ok(chunks)
 }
 
-/// Whether this node may ask other nodes on the caller's behalf. Only a manager does so. A worker could ask only the managers, and the
-/// managers already ask the other nodes themselves.
+/// Whether this node may ask other nodes on the caller's behalf. Only a manager does so. For a worker it would be pointless: a worker knows
+/// only the managers, and they already ask the other nodes themselves.
 fn may_ask_others(api: &Api, asked: &v1::ImageQuery) -> bool {
     !asked.only_here && api.authorizer.is_manager(api.node)
 }

@@ -135,7 +135,7 @@ fn split_caller<T>(request: tonic::Request<T>) -> (tonic::Request<()>, T) {
     (tonic::Request::from_parts(metadata, extensions, ()), asked)
 }
 
-/// Converts an error from signing a certificate to a gRPC status. Either the request is invalid, or this node is unable to sign.
+/// Converts a certificate-signing error to a gRPC status. Either the request is invalid, or this node is unable to sign.
 fn signing_error(error: PkiError) -> tonic::Status {
     match error {
         PkiError::NoKeyring | PkiError::NoCluster => refuse("unavailable", format!("{error}; ask a manager")),

@@ -78,8 +78,8 @@ impl Api {
     pub(super) async fn program(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&asked.node)?;
         let asked = v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
-        // Only the step `look` needs to know whether this manager has the program. Skip the check for the other steps, because it reads the
-        // whole file.
+        // Only the step `look` needs to know whether this manager has the program. The check reads the whole file, so skip it for the other
+        // steps.
         let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
             Some(digest) => self.has_program(digest).await,
             None => false,
@@ -122,7 +122,8 @@ impl Api {
         let follows = match asked.step.as_str() {
             "look" => None,
             "try" => self.try_program(asked).await?,
-            // The node has confirmed this program already. The client repeats the request because it did not get the first answer.
+            // The node has already confirmed this program. The client must be repeating the request because it did not get the first
+            // answer.
             "confirm" if self.programs.trial().is_none() && self.programs.record().proven() == asked.sha256 => Some(Input::Confirmed),
             "confirm" => {
                 self.expect_trial_of(&asked.sha256)?;
@@ -146,7 +147,7 @@ impl Api {
         reply
     }
 
-    /// Starts the trial of a program. The client may repeat the request if it lost the answer: that does not start a second trial.
+    /// Starts the trial of a program. If the answer is lost, the client can repeat the request without starting a second trial.
     async fn try_program(&self, asked: v1::ProgramRequest) -> Result<Option<Input>, Status> {
         let wanted = digest(&asked.sha256)?;
         if !WITHIN_S.contains(&asked.within_s) {

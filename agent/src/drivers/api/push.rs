@@ -38,7 +38,7 @@ use tonic::{Status, Streaming};
 
 /// Time limit for the next part of the archive. A stalled upload would block other pushes, because only one image is received at a time.
 const PIECE_WAIT: Duration = Duration::from_secs(60);
-/// The longest time that a manager may stay silent while it copies the image.
+/// How long a manager that is copying the image may go without reporting progress.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
 /// How often to report the managers' progress to the user.
 const TELL_EVERY: Duration = Duration::from_millis(500);
@@ -119,7 +119,7 @@ impl Push {
         let feed = async {
             while let Some(piece) = next(&mut pieces).await? {
                 if own_end.write_all(&piece.data).await.is_err() {
-                    // The process has ended, and `take` returns the reason.
+                    // The child process has ended. Keep waiting, because `take` will return the reason.
                     return pending().await;
                 }
             }
@@ -133,8 +133,8 @@ impl Push {
         Ok(image)
     }
 
-    /// Tells the other managers to copy the image. Returns the names of the managers that have it, and an error message for each of the
-    /// rest.
+    /// Tells the other managers to copy the image. Returns the names of the managers that now have the image, and an error message for each
+    /// manager that does not.
     async fn copy_to_managers(&self, image: &NewImage) -> Result<(Vec<String>, Vec<String>), Status> {
         let nodes = self.api.own_status().await?.nodes;
         let (here, others): (Vec<_>, Vec<_>) =

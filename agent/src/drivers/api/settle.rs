@@ -1,8 +1,8 @@
 //! Answers a request if this node is the leader, and otherwise forwards it to the leader.
 //!
-//! A manager that is not the leader forwards the request unchanged, together with the original caller's identity. The leader answers it, or
-//! says that it no longer leads. In that case, and when the leader cannot be reached, we look for the leader again until the request times
-//! out.
+//! A manager that is not the leader forwards the request unchanged, together with the original caller's identity. The leader either answers
+//! the request or replies that it is no longer the leader. If it is no longer the leader or cannot be reached, we keep looking for the
+//! leader until the request times out.
 
 use super::Api;
 use crate::{
@@ -65,7 +65,7 @@ impl Api {
             return Err(refusal::into_status(Answer::AskLeader { leader, address }));
         }
         if !self.authorizer.is_manager(self.node) {
-            // A worker may not forward requests for other callers. Otherwise an attacker who controls one worker could act
+            // A worker must not forward requests on behalf of other callers. Otherwise an attacker who controls one worker could act
             // as an administrator.
             return Err(refusal::refuse("not_a_manager", format!("this node is a worker; ask the leader, node {leader} at {address}")));
         }
@@ -83,7 +83,7 @@ impl Api {
 
     async fn ask_here(&self, principal: &Principal, request: &Wire) -> Result<Answer, Status> {
         let timeout_ms = match request {
-            // This runs a script, and other scripts may be queued before it.
+            // Planning runs a script, and other scripts may be queued ahead of it.
             Wire::Plan(_) => 2 * (SCRIPT_INIT_MS_MAX + SCRIPT_CONFIGURE_MS_MAX),
             Wire::Eval(_) => SCRIPT_HOOK_MS_MAX,
             _ => REQUEST_TIMEOUT_MS,
@@ -151,7 +151,7 @@ impl Api {
     }
 }
 
-/// Describes a planned change of a service's Unix user, and lists the files that the service could no longer access as the new user. Only
+/// Describes a planned change of a service's Unix user, and lists the files to which the service would lose access. Only
 /// the files on this node are checked, because other nodes usually have the same files.
 async fn with_files(change: UserChange) -> PlannedChange {
     let UserChange { subject, mut detail, paths } = change;
@@ -163,14 +163,14 @@ async fn with_files(change: UserChange) -> PlannedChange {
 }
 
 /// Whether the leader has changed or could not be reached. Repeating the request is safe: the state recognises a repeated
-/// write by its id, and all other requests may run twice.
+/// write by its id, and all other requests can safely run twice.
 fn may_succeed_at_another_node(status: &Status) -> bool {
     let not_taken = refusal::code_of(status) == "elsewhere";
     let lost = status.code() == Code::Unavailable && refusal::code_of(status).is_empty();
     not_taken || lost
 }
 
-/// Whether we may send the request to a new leader, although the previous leader may still carry it out. Reads and joins are safe to
+/// Whether it is safe to send the request to a new leader while the previous leader might still carry it out. Reads and joins are safe to
 /// repeat, and the state recognises repeated writes.
 fn may_be_repeated(request: &Wire) -> bool {
     match request {

@@ -1,9 +1,9 @@
 //! Limits the work that callers without a certificate can cause.
 //!
 //! Each source (the network address of a caller) has its own token bucket, so a source that sends too many requests slows down only itself.
-//! Requests with a valid join token have no other limit. A request with a wrong join token is called a guess, and the guesses of all
-//! sources share one additional bucket. The limits only save work. They are not needed for security, because a join token has at least 128
-//! random bits and cannot be guessed.
+//! No other limit applies to requests with a valid join token. A request with a wrong join token is called a guess, and the guesses of all
+//! sources share one additional bucket. The limits exist only to reduce load. They are not needed for security, because a join token has at
+//! least 128 random bits and cannot be guessed.
 
 use proto::{Caller, Source};
 use std::{
@@ -16,11 +16,11 @@ use std::{
 const CHECKS_PER_SECOND: u32 = 20;
 /// How many guesses are processed per second, for all sources together. This is also the burst size.
 const GUESSES_PER_SECOND: u32 = 10;
-/// How many sources have their own bucket.
+/// The maximum number of sources that have their own bucket.
 const SOURCES_MAX: usize = 64;
-/// How many refusals may be delayed at once.
+/// How many delayed refusals may be pending at the same time.
 const REFUSALS_MAX: usize = 16;
-/// A refusal is delayed by a random time between one and two times this value.
+/// A refusal is delayed by this value, multiplied by a random factor between 1 and 2.
 pub const REFUSAL_DELAY: Duration = Duration::from_millis(500);
 
 pub(super) struct Throttle {
@@ -68,13 +68,13 @@ impl Default for Throttle {
 }
 
 impl Throttle {
-    /// Whether to check the token of one more request from this source now.
+    /// Whether the rate limit of this source allows another token check now.
     pub(super) fn may_check(&self, source: Option<Source>, now: Instant) -> bool {
         let sources = &mut self.buckets.lock().expect("no code that holds this lock can panic").sources;
         bucket_of(sources, source, now).try_take(CHECKS_PER_SECOND, now)
     }
 
-    /// Whether to process one more request without a valid token.
+    /// Whether the shared rate limit allows another guess (a request without a valid token) now.
     pub(super) fn may_guess(&self, now: Instant) -> bool {
         let guesses = &mut self.buckets.lock().expect("no code that holds this lock can panic").guesses;
         guesses.get_or_insert(Bucket::full(GUESSES_PER_SECOND, now)).try_take(GUESSES_PER_SECOND, now)

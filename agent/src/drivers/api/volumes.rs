@@ -53,8 +53,8 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let named = status.volumes.iter().chain(&status.given_up_volumes).find(|v| v.name == ask.name && v.number == ask.number);
             let volume = named.ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
             let (place, api) = (place_of(&status, &volume.node)?, api.clone());
-            // A reply must begin within a time limit, and counting the files can take longer. So return the stream at once, and send the
-            // result on it later.
+            // A reply must begin within a time limit, and counting the files can take longer than that. So return the stream at once, and
+            // send the result on it later.
             let look = on_node(api, place, ask, nothing());
             Ok(Box::pin(stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data))))))
         }
@@ -189,7 +189,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
                     Some(In::Ask(_)) | None => false,
                 };
                 if !is_taken {
-                    // The runner has refused the data, and says why.
+                    // The runner has refused the data. Its answer contains the reason.
                     return Err(refused(connection.answer().await.map_err(broken)?));
                 }
             }

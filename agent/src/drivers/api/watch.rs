@@ -9,7 +9,7 @@ use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire};
 use std::{sync::Arc, time::Duration};
 use tonic::{Request, Status};
 
-/// All changes within this time cause only one message.
+/// Changes that occur within this time are combined into one message.
 const GAP: Duration = Duration::from_millis(100);
 /// The read is repeated after this time even if no change was signalled. There are two reasons. Some results, such as the current leader or
 /// a missing member, can change while the replicated state stays the same. And a node without a copy of the state gets no signals at all.
@@ -27,8 +27,8 @@ struct Watcher {
 /// Completes the error message "only administrators and managers may …".
 pub(super) const WHAT: &str = "watch the cluster's state";
 
-/// The stream of results; it ends with the first error. The caller is authorized again before each answer, because it may
-/// have been removed meanwhile.
+/// The stream of results; it ends with the first error. The caller is authorized again before each answer, because the caller may have been
+/// removed from the cluster in the meantime.
 pub(super) fn stream(
     api: Arc<Api>,
     caller: Request<()>,

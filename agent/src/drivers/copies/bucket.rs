@@ -1,6 +1,6 @@
 //! Stores the files of a backup repository in an S3 bucket.
 //!
-//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two reasons: this process runs as root, and a
+//! Only the leader talks to S3. The process that copies a volume has no access to S3, for two reasons: it runs as root, and a
 //! hijacked worker with the bucket's key could delete the backups of all volumes. The leader keeps each file on its own disk until S3 has
 //! stored it, so that a failed upload can be repeated.
 
@@ -40,7 +40,7 @@ impl BucketFiles {
         Ok(BucketFiles { s3, prefix: format!("{prefix}/"), spool })
     }
 
-    /// Deletes the repository. Leaves an object alone if its name is not valid for a repository file.
+    /// Deletes the repository. Skips objects whose names are not valid names of repository files.
     ///
     /// # Errors
     /// The storage refuses, or cannot be reached.
@@ -93,8 +93,8 @@ fn too_many() -> io::Error {
 }
 
 impl Store for BucketFiles {
-    /// Only `config` must be protected from being overwritten. Every other file is named after the digest of its content, so `put` cannot
-    /// change it.
+    /// `config` is the only file that needs protection against overwriting. Every other file is named after the digest of its content, so
+    /// `put` cannot change it.
     fn protects(&mut self, name: &str) -> io::Result<bool> {
         match (name == "config").then(|| self.get(name, 0, 1)) {
             Some(Ok(_)) => Ok(true),

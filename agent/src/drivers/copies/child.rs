@@ -40,8 +40,8 @@ const FOLDER: &str = "data";
 const UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// The maximum number of files in one folder of a repository.
 const FILES_MAX: u64 = 100_000;
-/// This process lowers its priority so that copies do not slow down services. It lowers the priority only a little, because otherwise a
-/// copy would never finish on a node whose processors are always busy.
+/// This process lowers its priority so that copies do not slow down services. The change is small, because at a very low priority a copy
+/// would never finish on a node whose processors are always busy.
 const NICE: i32 = 5;
 
 /// `arguments` are the path of the volume and, optionally, the path of a control group for this process to enter.
@@ -72,7 +72,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut UnixStream) -> Result<CopyOutcome, String> {
     let secret = Secret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
     let around = path.parent().ok_or("the volume has no folder")?;
-    // Two processes must not work on one volume.
+    // Only one process at a time may work on a volume.
     let lock = File::create(beside(path, COPY_LOCK)).map_err(|error| format!("cannot lock the volume: {error}"))?;
     match lock.try_lock() {
         Ok(()) => {}
@@ -101,8 +101,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         if on {
             paused_at = Some(began.elapsed());
         }
-        // Run at normal priority while the services are paused, because they wait for this process. Ignore errors, because raising the
-        // priority again fails unless this process runs as root.
+        // Run at normal priority while the services are paused, because they are waiting for this process. Ignore errors, because raising
+        // the priority again fails unless this process runs as root.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
@@ -130,7 +130,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
 }
 
 /// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
-/// Also fails if the volume is large, has never been copied, and the user has not requested the copy.
+/// Also fails if this is the first copy of a large volume and the user has not requested it.
 fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
     let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
@@ -142,7 +142,8 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     Err(why)
 }
 
-/// If a new repository must be refused, returns the reason and whether it is a lack of space. `room`: the keeper's free space in bytes.
+/// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in
+/// bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
     if data.bytes > room / 2 {
@@ -174,7 +175,7 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
     sync().map_err(cannot)
 }
 
-/// Finds a snapshot's full id. For earlier snapshots, the cluster keeps only a prefix of the id.
+/// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
 fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
     let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
@@ -198,7 +199,7 @@ fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
         (_, false) => {
-            Err(io::Error::other("the services of the volume resumed before their data was copied: `backup.pause` allows a longer pause"))
+            Err(io::Error::other("the services of the volume resumed before their data was copied: set `backup.pause` to a longer time"))
         }
     }
 }
@@ -208,7 +209,7 @@ struct Files {
     stream: UnixStream,
     /// The keeper has too little room.
     is_full: bool,
-    /// The lock of the volume, once this process has it.
+    /// The volume's lock, once this process has acquired it.
     lock: Option<File>,
 }
 
@@ -225,7 +226,7 @@ impl Files {
         send(&mut self.stream, &FromChild::Ask(ask))
     }
 
-    /// How many bytes the other node may store.
+    /// How many more bytes the keeper can store.
     fn room(&mut self) -> io::Result<u64> {
         self.ask(FileAsk::Room)?;
         let mut room = 0;

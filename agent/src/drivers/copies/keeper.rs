@@ -19,7 +19,7 @@ pub fn folder_of(copies: &Path, repository: u64) -> PathBuf {
 
 /// The storage that holds the files of a repository: a local folder or a bucket.
 pub trait Store: Place {
-    /// Whether `put` must be skipped, because this file exists and `put` could change its content.
+    /// Whether to skip `put` for this file. That is necessary if the file exists and `put` could change its content.
     ///
     /// # Errors
     /// The storage failed, or cannot be reached.
@@ -39,13 +39,13 @@ impl Store for Folder {
 
     fn room(&self) -> io::Result<u64> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.0)?;
-        // Leave a tenth of the disk, at most 10 GiB, for this node's own images and volumes.
+        // Reserve a tenth of the disk, but at most 10 GiB, for this node's own images and volumes.
         let reserve = (room::size(&self.0)?.0 / 10).min(10 << 30);
         Ok(room::left(File::open(&self.0)?)?.saturating_sub(reserve))
     }
 }
 
-/// Answers the requests of a copying process until `asks` ends. Blocks, so it needs a thread of its own.
+/// Answers the requests of a copying process until `asks` is closed. This function blocks, so it needs a thread of its own.
 pub fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<Vec<u8>>) {
     while let Ok(ask) = asks.recv_blocking() {
         let answered = match codec::decode::<FromChild>(&ask) {

@@ -6,7 +6,7 @@ use crate::model::{
 };
 use minicbor::{Decode, Encode};
 
-/// The maximum number of file bytes in one message.
+/// The maximum amount of file content in one message, in bytes.
 pub const PIECE_BYTES: usize = 128 * 1024;
 /// The maximum number of file names in one message.
 pub const NAMES_MAX: usize = 1024;
@@ -108,7 +108,7 @@ pub enum FileAsk {
     List(#[n(0)] String),
     #[n(4)]
     Delete(#[n(0)] String),
-    /// Ask how many more bytes the node may store. The answer is `Room`, and then `Done`.
+    /// Ask how many more bytes can be stored in the repository. The answer is `Room`, and then `Done`.
     #[n(5)]
     Room,
 }

@@ -1,5 +1,5 @@
-//! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider, it calls functions that cluster.js
-//! defines.
+//! Sets DNS records, either in Amazon's Route 53 or at another DNS provider. For another provider, this module calls functions defined in
+//! cluster.js.
 
 mod route53;
 

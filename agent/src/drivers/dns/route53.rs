@@ -1,8 +1,8 @@
 //! DNS records in Amazon's Route 53.
 //!
 //! Along with the addresses of a name, the cluster sets a TXT record (the marker) with the cluster's id and a digest of these addresses.
-//! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker,
-//! even if someone has put them in place of the cluster's own records.
+//! The marker shows which addresses the cluster has set itself. The cluster never changes address records that do not match the marker.
+//! This also holds if someone has replaced the cluster's own records with others.
 
 use crate::model::{
     codec,
@@ -15,7 +15,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long resolvers may cache an address. So visitors may still be sent to a lost node for this long.
+/// How long resolvers may cache an address. This is also how long visitors can still be sent to a node after its address is removed.
 const TTL_SECS: u32 = 30;
 /// How long to wait until all servers of Route 53 serve a new TXT value. This usually takes a few seconds.
 const KNOWN_MAX: Duration = Duration::from_secs(90);
@@ -45,7 +45,7 @@ pub fn set_addresses(access: &DnsAccess, name: &str, addresses: &[IpAddr]) -> Re
     if let Some(other) = known.first().filter(|_| !is_own) {
         if !wanted.is_empty() {
             let kind = &other.kind;
-            return Err(format!("it has a record of type {kind} that this cluster has not made: delete it, and the cluster sets its own"));
+            return Err(format!("it has a record of type {kind} that this cluster has not made: delete it to let the cluster set its own"));
         }
     } else {
         let is_left = |set: &&RecordSet| wanted.iter().all(|other| other.kind != set.kind);
@@ -78,8 +78,8 @@ fn digest(sets: &[RecordSet]) -> String {
     format!("{:016x}", codec::fingerprint(values.join(" ").as_bytes()))
 }
 
-/// Adds one value to the name's TXT record, or removes that value. Keeps the other values, because other clients may be requesting
-/// certificates for the same name.
+/// Adds `text` to the values of the name's TXT record if `is_wanted`, and otherwise removes it. Keeps the other values, because other
+/// clients may be requesting certificates for the same name.
 pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> Result<(), String> {
     let client = client(access)?;
     let zone = zone_of(&client, name)?.ok_or(NO_ZONE)?;
@@ -107,7 +107,7 @@ pub fn set_text(access: &DnsAccess, name: &str, text: &str, is_wanted: bool) -> 
 }
 
 fn client(access: &DnsAccess) -> Result<Client, String> {
-    // Route 53 is the same in all regions.
+    // Route 53 is a global service, so the region does not matter.
     let builder = Client::builder("us-east-1");
     let builder = match &access.login {
         Some(login) => {

@@ -24,7 +24,7 @@ use std::{
 /// Maximum length of a chain of links.
 const LINKS_MAX: usize = 4;
 
-/// The files of an archive by their names.
+/// The files of an archive, indexed by name.
 #[derive(Default)]
 struct Contents {
     files: BTreeMap<String, Blob>,
@@ -127,7 +127,7 @@ impl Contents {
 }
 
 fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, String> {
-    // An image with two names is in the list twice.
+    // An image with two names appears in the list twice, so remove the duplicate.
     choices.dedup_by_key(|choice| choice.blob.digest);
     if let [only] = &choices[..] {
         return Ok(only.blob.digest);

@@ -1,8 +1,8 @@
 //! The node's store of images: a folder with all blobs, named by their digests, and a small record for each image.
 //!
-//! `blobs/HEX` is complete and has this SHA-256. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this blob
-//! appends to it. `records/HEX` is the record of the image whose index or manifest has this digest. A record holds the parsed form of the
-//! image's JSON documents, so that the daemon need not parse JSON.
+//! `blobs/HEX` is a complete blob whose SHA-256 is `HEX`. `blobs/HEX.part` is the beginning of a blob; the next process that fetches this
+//! blob appends to it. `records/HEX` is the record of the image whose index or manifest has the digest `HEX`. A record holds the parsed
+//! form of the image's JSON documents, so that the daemon need not parse JSON.
 //!
 //! This module does not call fsync, so a power cut can damage the newest files. Readers detect the damage by checking the digest, and the
 //! file is fetched again.
@@ -30,7 +30,7 @@ use std::{
 };
 
 const PART: &str = "part";
-/// Files that are younger than this are kept, even if nothing needs them.
+/// Files newer than this are kept, even if nothing needs them.
 const NEW: Duration = Duration::from_secs(3_600);
 /// The size limit of a record. A record contains the image's configuration and some digests.
 const RECORD_BYTES_MAX: u64 = (IMAGE_CONFIG_BYTES_MAX + (IMAGE_LAYERS_MAX + 8) * 64) as u64;
@@ -134,7 +134,7 @@ impl Store {
         file.lock()?;
         if self.has(&blob) {
             // The blob is complete. If another process finished it while we waited for the lock, that process has renamed the `.part` file,
-            // and there is nothing to delete. Otherwise the `open` call above has created an empty `.part` file.
+            // and there is nothing to delete. Otherwise the `open` call above has created an empty `.part` file, so delete it.
             let _ = fs::remove_file(&path);
             return Ok(None);
         }
@@ -176,7 +176,7 @@ impl Store {
         Ok(record)
     }
 
-    /// The record of an image. `None`: there is none, or it is damaged.
+    /// The record of an image, or `None` if the record is missing or damaged.
     pub fn record(&self, digest: &Digest) -> Option<ImageRecord> {
         codec::decode(&plain_file::read(&self.records.join(digest.hex()), RECORD_BYTES_MAX).ok()?).ok()
     }

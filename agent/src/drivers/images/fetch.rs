@@ -130,7 +130,7 @@ impl Job {
         }
     }
 
-    /// Repeats `attempt` until it succeeds, fails permanently, or `self.patience` has passed.
+    /// Repeats `attempt` until it succeeds or fails permanently, or until `self.patience` has passed.
     fn retry<T>(&self, mut attempt: impl FnMut() -> Result<T, Failure>) -> Result<T, String> {
         let mut patience = Patience::new(self.patience);
         loop {
@@ -282,7 +282,8 @@ impl Job {
         let mut stream = UnixStream::connect(SocketPath::of(runner)?.as_path())?;
         order::send(&mut stream, request)?;
         let sent = io::copy(&mut layer, &mut stream);
-        // If the runner refuses the layer, it sends the reason and closes the connection, which makes `copy` fail.
+        // If the runner refuses the layer, it sends the reason and closes the connection, which makes `copy` fail. So prefer the runner's
+        // answer to the error from `copy`.
         match order::receive(&mut stream) {
             Ok(None) | Err(_) if sent.is_err() => Err(sent.expect_err("this was just checked")),
             answer => answer,
@@ -295,5 +296,5 @@ fn disk(error: &io::Error) -> String {
 }
 
 fn other_bytes(digest: &Digest) -> String {
-    format!("the registry sends bytes for {digest} that have another digest")
+    format!("the registry was asked for {digest}, but sent data with another digest")
 }

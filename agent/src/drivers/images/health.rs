@@ -1,4 +1,5 @@
-//! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI does not define it; all image builders use Docker's format.
+//! Reads the health check of an image (HEALTHCHECK in a Dockerfile). OCI defines no format for health checks; all image builders use
+//! Docker's.
 
 use crate::model::health::{Check, GRACE_MS, Health};
 use serde::Deserialize;

@@ -18,9 +18,9 @@ use ureq::{
 };
 
 const CONNECT_MAX: Duration = Duration::from_secs(10);
-/// After this long without a byte from a server, the request fails.
+/// A request fails if the server sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(30);
-/// Where Debian, Red Hat and Alpine keep the certificates that are installed on the machine.
+/// The files in which Debian, Red Hat and Alpine keep the certificates that are installed on the machine.
 const INSTALLED: [&str; 3] = ["/etc/ssl/certs/ca-certificates.crt", "/etc/pki/tls/certs/ca-bundle.crt", "/etc/ssl/cert.pem"];
 const REDIRECTS_MAX: usize = 5;
 const BUFFER_BYTES: usize = 32 * 1024;
@@ -63,7 +63,7 @@ pub struct Http {
     private: OnceLock<Option<Agent>>,
     /// Hosts that need `private`.
     private_hosts: Mutex<BTreeSet<String>>,
-    /// The registry is on this machine. Unencrypted requests are allowed only in this case.
+    /// Whether the registry is on this machine. Only then are unencrypted requests allowed.
     is_local: bool,
 }
 

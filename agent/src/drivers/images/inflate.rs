@@ -47,7 +47,7 @@ impl<R: BufRead> Zstd<R> {
         while !self.from.fill_buf()?.is_empty() {
             match self.frame.reset(&mut self.from) {
                 Ok(()) => return Ok(true),
-                // Skippable frames have data for other programs, like a table of contents.
+                // Skippable frames hold data that is meant for other programs, such as a table of contents.
                 Err(FrameDecoderError::ReadFrameHeaderError(ReadFrameHeaderError::SkipFrame { length, .. })) => {
                     io::copy(&mut (&mut self.from).take(length.into()), &mut io::sink())?;
                 }

@@ -24,12 +24,12 @@ pub struct Blob {
     pub bytes: u64,
 }
 
-/// An operating system and a kind of processor, with the names that Go uses: `linux/amd64`.
+/// An operating system and a kind of processor, named as in Go, for example `linux/amd64`.
 #[derive(Clone, Debug, PartialEq, Eq, Deserialize)]
 pub struct Platform {
     os: String,
     architecture: String,
-    /// Like `v7` for `arm`.
+    /// The processor variant, for example `v7` for `arm`.
     variant: Option<String>,
 }
 
@@ -81,7 +81,7 @@ impl fmt::Display for Platform {
     }
 }
 
-/// Chooses from an index the image that matches a platform.
+/// Chooses the image for a platform from the entries of an index.
 ///
 /// # Errors
 /// There is no image for this platform. The error names the platforms that the index offers.
@@ -156,7 +156,7 @@ pub fn parse(json: &[u8]) -> Result<Manifest, String> {
     }
 }
 
-/// Reads an image's configuration. `layers`: how many layers its manifest names.
+/// Reads an image's configuration. `layers` is the number of layers in the image's manifest.
 ///
 /// # Errors
 /// The configuration is for another platform, does not match the manifest, or is too large.
@@ -195,7 +195,7 @@ pub fn parse_config(json: &[u8], layers: usize, wanted: &Platform) -> Result<Ima
     }
     let digests = document.rootfs.ok_or("it is not an image of a container")?.diff_ids;
     if digests.len() != layers || layers == 0 {
-        return Err(format!("its manifest names {layers} layers, and its configuration {}", digests.len()));
+        return Err(format!("its manifest names {layers} layers, but its configuration names {}", digests.len()));
     }
     let settings = document.config.unwrap_or_default();
     let config = ImageConfig {
@@ -234,7 +234,7 @@ mod tests {
                 {{{three},"platform":{{"os":"linux","architecture":"arm64","variant":"v8"}}}},
                 {{{one},"platform":{{"os":"unknown","architecture":"unknown"}}}}]}}"#
         );
-        let Ok(Manifest::Index(choices)) = parse(index.as_bytes()) else { panic!("the manifest is an index") };
+        let Ok(Manifest::Index(choices)) = parse(index.as_bytes()) else { panic!("expected an index") };
         let platform = |architecture: &str| Platform { os: "linux".into(), architecture: architecture.into(), variant: None };
         assert_eq!(choose(&choices, &platform("amd64")).map(|choice| choice.blob), Ok(second), "the basic variant should win");
         assert_eq!(choose(&choices, &platform("arm64")).map(|choice| choice.blob), Ok(third));
@@ -269,7 +269,7 @@ mod tests {
         let table = [
             ("{}".to_owned(), "not an image of a container"),
             (r#"{"os":"windows","architecture":"amd64"}"#.to_owned(), "there are windows/amd64"),
-            (config("{}", 2), "names 1 layers, and its configuration 2"),
+            (config("{}", 2), "names 1 layers, but its configuration names 2"),
             (config(&long, 1), "at most"),
         ];
         for (json, words) in table {

@@ -74,7 +74,7 @@ use std::{
 /// How long to keep retrying if a registry does not answer. The limit for `resolve` is shorter, because a user waits for the result.
 const FETCH_PATIENCE: Duration = Duration::from_secs(30);
 const RESOLVE_PATIENCE: Duration = Duration::from_secs(5);
-/// How often to report progress to a caller that waits for another caller's download.
+/// How often to report progress to a caller that is waiting for another caller's download.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 
 /// Where the images are, and how to reach registries.
@@ -104,10 +104,10 @@ pub struct Images {
     importing: AsyncMutex<()>,
 }
 
-/// The work on one image. All callers that want the image share it.
+/// The state of the work on one image, shared by all callers that want the image.
 #[derive(Default)]
 struct Transfer {
-    /// The caller that has this lock does the work. If that caller is cancelled, the next waiting caller continues the work.
+    /// The caller that holds this lock does the work. If that caller is cancelled, the next waiting caller continues the work.
     turn: AsyncMutex<()>,
     percent: AtomicU8,
     /// The error, if the work has failed. The callers that were waiting for the lock return this error too.
@@ -145,8 +145,8 @@ impl Images {
         }
     }
 
-    /// Gets an image from another node or from its registry, unless this node has it. Resumes where an earlier call left off. To
-    /// cancel it, drop the future. `progress` is called with the percentage that is done.
+    /// Gets an image from another node or from its registry, unless this node already has it. Resumes where an earlier call left off. To
+    /// cancel the download, drop the future. `progress` is called with the percentage that is done.
     pub async fn fetch(&self, image: &Image, login: Option<Login>, progress: impl Fn(u8)) -> Result<ImageConfig, String> {
         let digest = image.digest.ok_or_else(|| format!("the digest of the image `{}` is unknown", image.name))?;
         if let Some(config) = self.config(digest).await {

@@ -1,7 +1,7 @@
 //! Names of images as users write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
 //!
-//! The rules are those of Docker. A name without a registry means an image of Docker Hub. If such a name has no folder either, the image is
-//! in `library/`.
+//! The rules are those of Docker. A name without a registry refers to an image on Docker Hub. If such a name has no folder either, the
+//! image is in `library/`.
 
 use crate::model::digest::Digest;
 use std::{fmt, net::Ipv4Addr, str::FromStr};

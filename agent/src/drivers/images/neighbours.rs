@@ -1,7 +1,7 @@
 //! Gets images from other nodes of the cluster. A node tries this before it asks a registry.
 //!
-//! Another node may send wrong documents (index, manifest, configuration) for an image. So this node checks their digests, and its child
-//! `discod __fetch` reads the documents to find out which layers the image has.
+//! The documents (index, manifest, configuration) that another node sends for an image cannot be trusted. So this node verifies their
+//! digests. Its child process `discod __fetch` then parses the documents to find out which layers the image has.
 
 use super::{Images, blobs::Part, manifest::Blob, order::Work};
 use crate::{
@@ -28,7 +28,7 @@ const ASKED_WITHIN: Duration = Duration::from_millis(700);
 const LOOKED_WITHIN: Duration = Duration::from_millis(1_500);
 /// A download fails if the other node sends nothing for this long.
 const SILENCE_MAX: Duration = Duration::from_secs(20);
-/// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied. The nodes that have the image may only
+/// How long to retry if a pushed image (one that a user uploaded to the cluster) cannot be copied. The nodes that have the image might just
 /// be busy, and there is no registry to fall back on.
 const PATIENCE: Duration = Duration::from_secs(30);
 const PAUSE: Duration = Duration::from_secs(1);
@@ -50,7 +50,7 @@ impl Neighbours {
         self.replica.image_sources(image).await.unwrap_or_default()
     }
 
-    /// Asks all these nodes at the same time. Returns the first node that can provide the image, together with the image's documents.
+    /// Asks all of `nodes` concurrently. Returns the first node that can provide the image, together with the image's documents.
     pub async fn ask(&self, image: Digest, nodes: &[(NodeId, String)], only_here: bool) -> (Option<ImageSource>, ImageDocuments) {
         let (sender, answers) = async_channel::bounded(nodes.len().max(1));
         let ask = |(node, address): &(NodeId, String)| {
@@ -118,7 +118,7 @@ impl Images {
         }
     }
 
-    /// Copies an image from the node `from`, unless this node has it.
+    /// Copies an image from the node `from`, unless the local store already has it.
     pub async fn copy(&self, digest: Digest, from: (NodeId, &str), progress: impl Fn(u8)) -> Result<(), String> {
         let neighbours = self.neighbours.as_ref().ok_or("this node knows no other nodes")?;
         let source = neighbours.peers.image_source(from.0, from.1, digest, true);
@@ -194,7 +194,7 @@ impl Images {
             }
             part = now;
         }
-        Err(format!("it sends bytes for {} that have another digest", piece.digest))
+        Err(format!("it was asked for {}, but sent data with another digest", piece.digest))
     }
 }
 

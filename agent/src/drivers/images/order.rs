@@ -73,7 +73,7 @@ pub enum Work {
         #[n(2)]
         login: Option<Login>,
     },
-    /// Give layers to the runner. The answer is `Done`.
+    /// Pass layers to the runner, which unpacks them. The answer is `Done`.
     #[n(2)]
     Unpack {
         /// The runner's socket.
@@ -108,7 +108,7 @@ pub enum Work {
 /// A message from the child to the daemon.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Report {
-    /// This much is done, in percent.
+    /// The progress so far, in percent.
     #[n(0)]
     Percent(#[n(0)] u8),
     #[n(1)]
@@ -142,7 +142,7 @@ pub fn receive<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<
     }
     let length = u32::from_le_bytes(length) as usize;
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes")));
+        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes)?;

@@ -1,4 +1,5 @@
-//! Images that users have uploaded (pushed) to the cluster. Every manager copies all of them, so that no image is lost if one node fails.
+//! Images that users have uploaded (pushed) to the cluster. Every manager keeps a copy of each such image, so that no image is lost if one
+//! node fails.
 
 use super::{Images, Transfer, manifest::Blob};
 use crate::model::{container::Image, digest::Digest};

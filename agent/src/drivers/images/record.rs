@@ -1,4 +1,4 @@
-//! What a node knows about an image, so that it need not read the image's JSON again.
+//! The parsed form of an image's JSON documents. A node stores it to avoid parsing the JSON again.
 
 use super::manifest::{Blob, Manifest, Platform, choose, parse, parse_config};
 use crate::model::{container::ImageConfig, digest::Digest};
@@ -15,7 +15,7 @@ pub struct ImageRecord {
     /// The layers in the form in which the registry stores them, in the order of `config.layers`.
     #[n(1)]
     pub layers: Vec<Blob>,
-    /// The index, the manifest and the configuration. Other nodes need them to get the image from this node.
+    /// The index, the manifest and the configuration. Other nodes need these documents in order to copy the image from this node.
     #[n(2)]
     pub documents: Vec<Blob>,
 }

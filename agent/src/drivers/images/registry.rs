@@ -1,7 +1,7 @@
 //! Reads from a registry (OCI distribution specification).
 //!
 //! Most registries require a bearer token even for public images. A registry answers the first request with 401, and names the server that
-//! issues tokens. If we send a login to that server, the token also gives access to that user's private images.
+//! issues tokens. If we send a login to that server, the token also gives access to the private images of that account.
 
 use super::{
     http::{Failure, Http, Outgoing, text},
@@ -84,7 +84,7 @@ impl Registry {
         if json.len() as u64 > most { Err(Failure::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
     }
 
-    /// Starts to download a blob at the offset `from`. Also returns how many bytes were really skipped: `from`, or 0 if the registry
+    /// Starts to download a blob at the offset `from`. Also returns how many bytes were actually skipped: `from`, or 0 if the registry
     /// ignored the range.
     ///
     /// # Errors
@@ -111,7 +111,7 @@ impl Registry {
             let mut response = self.http.send(&Outgoing { method, url: &url, accept, authorization: authorization.as_deref(), from })?;
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after a few minutes. So the first 401 may only mean that we need a new token.
+                // Tokens expire after a few minutes. So the first 401 might just mean that we need a new token.
                 401 if !has_logged_in => {
                     has_logged_in = true;
                     let new = self.log_in(response.headers())?;
@@ -174,7 +174,7 @@ impl Registry {
                 _ => format!("no such image: {registry} has no {name}"),
             }),
             429 => Failure::Temporary {
-                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to raise it"),
+                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to get a higher limit"),
                 wait,
             },
             408 | 500..=599 => Failure::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },
@@ -267,7 +267,7 @@ mod tests {
             Some((false, "x".into()))
         );
         assert_eq!(Challenge::parse("Digest realm=\"x\""), None);
-        assert_eq!(Challenge::parse("Bearer realm=\"x"), None, "it is cut off");
+        assert_eq!(Challenge::parse("Bearer realm=\"x"), None, "a truncated challenge should be rejected");
         assert_eq!(encode("repository:a/b:pull"), "repository%3Aa%2Fb%3Apull");
     }
 }

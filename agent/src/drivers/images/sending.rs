@@ -1,4 +1,4 @@
-//! Gives this node's images to other nodes.
+//! Serves this node's images to other nodes.
 
 use super::{Images, manifest::Blob};
 use crate::{

@@ -31,14 +31,14 @@ pub struct Entry {
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// When its content was changed, in seconds since 1970.
+    /// When its content was last modified, in seconds since 1970.
     pub modified: i64,
     /// The size of its content, in bytes.
     pub size: u64,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Reads an archive from its beginning to its end. [`Read`] gives the content of the current entry.
+/// Reads an archive sequentially. The [`Read`] implementation yields the content of the current entry.
 pub struct Tar<R> {
     from: R,
     /// What is left of the current entry's content.
@@ -64,7 +64,7 @@ impl<R: Read> Tar<R> {
     /// The next entry; `None` at the end of the archive.
     ///
     /// # Errors
-    /// The archive cannot be read, is damaged, or has a kind of entry that images do not have.
+    /// The archive cannot be read, is damaged, or contains an unsupported kind of entry.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let (mut long_path, mut long_link, mut pax) = (None, None, Vec::new());
         loop {
@@ -134,7 +134,7 @@ impl<R: Read> Tar<R> {
     /// Reads an extension entry, which holds names or attributes that do not fit into a header.
     fn extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
         let length = usize::try_from(size).ok().filter(|length| *length <= ARCHIVE_HEADER_BYTES_MAX);
-        let length = length.ok_or_else(|| bad(&format!("names and attributes of a file take {size} bytes")))?;
+        let length = length.ok_or_else(|| bad(&format!("a file's names and attributes are too long ({size} bytes)")))?;
         let mut bytes = vec![0; length];
         self.from.read_exact(&mut bytes)?;
         self.padding = padding(size);
@@ -198,7 +198,7 @@ fn read_header(header: &[u8; BLOCK]) -> Entry {
     }
 }
 
-/// A number in octal digits, or in GNU's format for large numbers: base 256, marked by the first bit.
+/// A number in octal digits, or in GNU's format for large numbers (base 256, indicated by the top bit of the first byte).
 fn number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         let first = u64::from(field[0] & 0x7f);
@@ -212,7 +212,7 @@ fn text(field: &[u8]) -> Vec<u8> {
     field.iter().copied().take_while(|byte| *byte != 0).collect()
 }
 
-/// Applies records of the form `LENGTH KEY=VALUE\n`. The length includes itself.
+/// Applies records of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record, including the length field.
 fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     while !records.is_empty() {
         let malformed = || bad("an attribute of a file is malformed");
@@ -273,13 +273,13 @@ mod tests {
         let mut posix = header("name", b'0', 0);
         posix[257..263].copy_from_slice(b"ustar\0");
         posix[345..351].copy_from_slice(b"folder");
-        // The size is 2^33 in base 256, because that has too many octal digits for most tar programs.
+        // The size is 2^33. It is written in base 256, because its octal form has too many digits for most tar programs.
         posix[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]);
         sign(&mut posix);
         let mut long = [header("././@LongLink", b'L', 200), [b'n'; 199].to_vec(), vec![0; 313]].concat();
         long.extend(header("cut off", 0, 0));
         let archive = [header("old/", 0, 0), long, posix].concat();
-        let found = entries(&archive).expect_err("the last file is missing");
+        let found = entries(&archive).expect_err("reading should fail, because the last file has no content");
         assert!(found.to_string().contains("within a file"), "{found}");
         let mut tar = Tar::new(&archive[..]);
         let mut next = || tar.next_entry().expect("the archive is valid").expect("the archive has another entry");
@@ -312,6 +312,6 @@ mod tests {
             damaged.truncate(whole.len() - chance(2) * chance(whole.len()));
             understood += usize::from(entries(&damaged).is_ok());
         }
-        assert!((1..20_000).contains(&understood), "{understood} archives are understood");
+        assert!((1..20_000).contains(&understood), "expected some, but not all, archives to parse; {understood} did");
     }
 }

@@ -1,11 +1,12 @@
 //! Writes the files of a tar archive into a folder. The folder is either an image layer for overlayfs or a volume.
 //!
 //! The archive may be hostile. The kernel resolves every name inside the folder (`RESOLVE_IN_ROOT` of openat2(2)). So `..`, absolute links
-//! and chains of links cannot lead out of the folder, even if the links change during the unpacking.
+//! and chains of links cannot escape the folder, even if the links change during unpacking.
 //!
 //! In a layer's archive, a file named `.wh.x` hides the file `x` of the lower layers. A file named `.wh..wh..opq` hides the contents of its
-//! folder in all lower layers. (See "Whiteouts" in the OCI image specification.) Overlayfs expects another form, so this module converts
-//! them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the folder.
+//! folder in all lower layers. (See "Whiteouts" in the OCI image specification.) Overlayfs represents whiteouts differently, so this module
+//! converts them: `.wh.x` becomes a character device with the device number 0:0, and `.wh..wh..opq` becomes an extended attribute of the
+//! folder.
 
 use super::tar::{Entry, Kind, Tar};
 use crate::model::limits::{LAYER_DEPTH_MAX, LAYER_ENTRIES_MAX};
@@ -171,8 +172,8 @@ impl<'a> Tree<'a> {
             Kind::Folder => {
                 fs::mkdirat(&parent, *name, Mode::RWXU)?;
                 let folder = fs::openat(&parent, *name, FOLDER | OFlags::NOFOLLOW, Mode::empty())?;
-                // This folder replaces a whiteout, with which the archive hid the lower layers' folder of this name. Make the new folder
-                // opaque, so that the files of the old folder stay hidden.
+                // This folder replaces a whiteout: an earlier entry of the archive hid the folder of this name in the lower layers. Make
+                // the new folder opaque, so that the files of the old folder stay hidden.
                 if former == Some(FileType::CharacterDevice) {
                     (self.report)(Mark::Opaque(path.clone()))?;
                 }
@@ -194,7 +195,7 @@ impl<'a> Tree<'a> {
                 fs::chmodat(&parent, *name, Mode::from_raw_mode(entry.mode), AtFlags::empty())?;
                 self.describe_name(&parent, name, entry)?;
             }
-            // Skip device files: containers get their own /dev, and devices do not work outside it.
+            // Skip device files: containers get their own /dev, and device files elsewhere do not work.
             Kind::Device => {}
         }
         Ok(())
@@ -206,7 +207,7 @@ impl<'a> Tree<'a> {
         if hidden.starts_with(b".wh.") {
             return Ok(());
         }
-        // For example, the name `.wh...` would hide `..`, the parent folder.
+        // Reject these names. For example, `.wh...` would hide `..`, the parent folder.
         if matches!(hidden, b"" | b"." | b"..") {
             return Err(invalid("it hides something that is not a file"));
         }

@@ -48,7 +48,7 @@ use std::{
 
 /// The memory limit of the process that reads the archive. Of all formats, zstd needs the most memory.
 const MEMORY_BYTES_MAX: u64 = 192 * 1024 * 1024;
-/// The free disk space is checked each time that this many bytes have been unpacked.
+/// The number of bytes to unpack between two checks of the free disk space.
 const CHECK_DISK_EVERY: u64 = 16 * 1024 * 1024;
 const CAPABILITIES: CapabilitySet = CapabilitySet::CHOWN
     .union(CapabilitySet::DAC_OVERRIDE)
@@ -71,8 +71,8 @@ enum Message {
     Full(#[n(0)] String),
 }
 
-/// `arguments`: the folder of all layers, the size of the archive, the digest of the unpacked layer, and the digests of the layers below
-/// it.
+/// `arguments`: the folder that holds all layers, the size of the archive, the digest of the unpacked layer, and the digests of the layers
+/// below it.
 pub fn main(arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let Ok(mut daemon) = io::stdin().as_fd().try_clone_to_owned().map(UnixStream::from) else { return ExitCode::FAILURE };
@@ -166,7 +166,7 @@ impl Layer {
             }
             let Ok(folder) = File::open(&path) else { continue };
             folder.lock()?;
-            // The process that had the lock may have renamed or deleted this folder.
+            // The process that previously held the lock may have renamed or deleted this folder.
             if !fs::metadata(&path).is_ok_and(|about| folder.metadata().is_ok_and(|ours| ours.ino() == about.ino())) {
                 continue;
             }
@@ -174,7 +174,7 @@ impl Layer {
                 fs::set_permissions(&path, fs::Permissions::from_mode(0o755))?;
                 return Ok(Some(Unfinished { path, folder }));
             }
-            // A process was killed while it unpacked the layer.
+            // The folder is not empty, so an earlier process was killed while unpacking the layer. Start over.
             layers::delete(&path)?;
         }
     }
@@ -263,8 +263,8 @@ pub(super) fn enter(unfinished: Unfinished) -> io::Result<File> {
         return Ok(unfinished.folder);
     }
     confine(&unfinished.path).map_err(|error| io::Error::other(format!("cannot give up rights: {error}")))?;
-    // Open the folder again, as the new root. The old descriptor in `unfinished` would give access to the parent folders, so it is closed
-    // when this function returns.
+    // Open the folder again, as the new root. The old descriptor in `unfinished` must not stay open, because it gives access to the parent
+    // folders. It is closed when this function returns.
     File::open("/")
 }
 
@@ -297,7 +297,7 @@ fn set_opaque(folder: &OwnedFd) -> io::Result<()> {
     Ok(files::fchmod(folder, mode)?)
 }
 
-/// A reader that returns exactly `left` bytes from the socket, and fails if the socket ends earlier.
+/// A reader that returns exactly `left` bytes from the socket, and fails if the socket closes before then.
 struct Exactly<'a> {
     from: &'a UnixStream,
     left: u64,
@@ -325,7 +325,7 @@ pub(super) struct Limited<R> {
     from: R,
     bytes: u64,
     most: u64,
-    /// Any open file on the destination disk. It is used to query the free space.
+    /// An arbitrary open file on the destination disk. It is used to query the free space.
     disk: File,
     checked: u64,
 }

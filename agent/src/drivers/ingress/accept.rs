@@ -1,4 +1,4 @@
-//! Accepts the connections of visitors, and speaks TLS, HTTP/1.1 and HTTP/2 with them.
+//! Accepts connections from visitors, and handles TLS, HTTP/1.1 and HTTP/2 on these connections.
 
 use super::{links::Stream, proxy::Front, shared::Shared, visitors::Visitor};
 use crate::model::limits::{ANSWER_PIECE_BYTES, REQUEST_HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
@@ -72,7 +72,7 @@ async fn serve(shared: Arc<Shared>, stream: Async<TcpStream>, visitor: Arc<Visit
     let _ = sockopt::set_socket_keepalive(&stream, true);
     let _ = sockopt::set_tcp_keepidle(&stream, ALIVE);
     let front = Front { shared, visitor, secure: None };
-    // Each future is boxed. Otherwise every connection would need as much memory as the largest of them.
+    // Each future is boxed. Otherwise every connection would need as much memory as the largest future.
     let Some(tls) = tls else { return Box::pin(serve_http1(Box::new(stream), front, leave)).await };
     let Some(Ok(stream)) = Box::pin(with_timeout(HANDSHAKE, tls.accept(stream))).await else { return };
     let session = stream.get_ref().1;

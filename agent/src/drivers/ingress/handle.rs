@@ -31,9 +31,9 @@ use std::{
     time::Duration,
 };
 
-/// The wait before the process is started again.
+/// How long to wait before restarting the process.
 const AGAIN: Duration = Duration::from_millis(500);
-/// The wait before the daemon tries again to reach the process `discod links`, which may still be starting.
+/// How long to wait before trying again to reach the process `discod links`, which may still be starting.
 const LINKS_AGAIN: Duration = Duration::from_millis(100);
 /// How long to wait before trying again to open a port that is in use by another program.
 const PORT_AGAIN: Duration = Duration::from_secs(5);
@@ -148,11 +148,12 @@ impl Supervisor {
             let begin = LinkRequest::BeginIngress { folder: folder.to_string_lossy().into_owned() };
             return links::ask(&self.place.runner, begin).await.map(drop);
         }
-        // Use /proc/self/exe, not the program's path: another program may have replaced the file.
+        // Use /proc/self/exe, not the program's path: the file at that path may have been replaced.
         helpers::unblock(move || start("/proc/self/exe".as_ref(), &folder)).await
     }
 
-    /// Sends the process each new table and any sockets that it lacks. Returns when the process ends or no service is public any more.
+    /// Sends the process each new table and any sockets that it lacks. Returns when the process ends or when there are no public services
+    /// left.
     async fn talk(&mut self) -> io::Result<()> {
         let stream = match connect(&self.place).await {
             Ok(stream) => stream,
@@ -171,7 +172,8 @@ impl Supervisor {
             }
             let again = self.provide(&stream).await?;
             let next = async { self.tables.recv().await.ok().map(Some) };
-            // The process sends nothing now. It closes the connection when it ends, or when it has lost its connection to `discod links`.
+            // The process sends nothing at this point, so the read returns only when the connection closes. That happens when the process
+            // exits, or when it has lost its connection to `discod links`.
             let ended = async {
                 let _ = (&stream).read(&mut [0]).await;
                 None

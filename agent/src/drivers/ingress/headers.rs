@@ -8,11 +8,12 @@ use http::{
 };
 use std::net::IpAddr;
 
-/// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` also removes the headers that `Connection` names.
+/// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` removes them, along with any headers that are listed
+/// in `Connection`.
 const OF_ONE_CONNECTION: [&str; 8] =
     ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade", "expect"];
-/// Only this process may set these headers, so a visitor's values are removed. As an exception, `proxy` accepts `X-Forwarded-Proto: https`
-/// from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
+/// Only this process may set these headers, so any values sent by a visitor are removed. As an exception, `proxy` accepts
+/// `X-Forwarded-Proto: https` from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
 const OURS: [&str; 6] = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
 
 /// The host that a request names.

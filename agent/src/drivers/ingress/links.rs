@@ -53,7 +53,7 @@ impl Links {
     }
 
     pub async fn until_lost(&self) {
-        // `self` has the sender, so the channel stays open.
+        // `self` also holds the sender, so the channel stays open.
         let _ = self.lost.1.recv().await;
     }
 

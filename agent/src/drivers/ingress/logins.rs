@@ -29,8 +29,8 @@ pub enum Verdict {
 pub struct Logins(Mutex<BTreeMap<Source, (u32, Instant)>>);
 
 impl Logins {
-    /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` has the valid logins, one `user:password` per
-    /// line.
+    /// Checks a visitor's login. `shown` is the value of the `Authorization` header. `known` lists the valid logins, one `user:password`
+    /// per line.
     pub fn check(&self, from: IpAddr, shown: Option<&[u8]>, known: &SecretValue) -> Verdict {
         let Some(shown) = shown else { return Verdict::Ask };
         let source = Source::of(from);

@@ -9,10 +9,10 @@ pub enum Message {
     /// The newest table of routes and certificates.
     #[n(0)]
     Table(#[n(0)] IngressTable),
-    /// A connection to the process `discod links` follows (`drivers::descriptor`).
+    /// Announces that the daemon will next pass a connection to `discod links` (see `drivers::descriptor`).
     #[n(1)]
     Links,
-    /// A listening socket for visitors follows. `secure`: it is the socket for HTTPS.
+    /// Announces that the daemon will next pass a listening socket for visitors. `secure`: it is the socket for HTTPS.
     #[n(2)]
     Listener {
         #[n(0)]

@@ -21,7 +21,7 @@ const HTTPS: Ports = (443, 8843..8863);
 /// That does no harm, because no public name points to such a machine.
 ///
 /// # Errors
-/// The text says which port cannot be opened, and which program uses it.
+/// The port cannot be opened. The error names the port, and the program that is using it.
 pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
@@ -40,8 +40,8 @@ pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     Err(io::Error::other(format!("cannot open port {usual}: {failure}")))
 }
 
-/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, to which
-/// browsers resolve `localhost`. Several such nodes can share a machine, so each gets a different port.
+/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, because
+/// browsers resolve `localhost` to that address. If several such nodes share a machine, each gets a different port.
 fn addresses(host: &str) -> Vec<IpAddr> {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(host) if host.is_loopback() => vec![Ipv4Addr::LOCALHOST.into()],
@@ -56,7 +56,7 @@ async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<Tc
         let address = SocketAddr::new(*address, port);
         last = match TcpListener::bind(address) {
             Ok(socket) => return Ok(socket),
-            // Perhaps only the runner has the right to open ports below 1024.
+            // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
                 match links::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
                     Ok((_, Some(socket))) => return Ok(socket.into()),

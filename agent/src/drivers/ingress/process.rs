@@ -35,8 +35,8 @@ const LOOK: Duration = Duration::from_secs(2);
 const LOOK_WHEN_QUIET: Duration = Duration::from_secs(5);
 /// The process exits if the daemon has not sent a routing table within this time after startup.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
-/// The memory limit of this process. If a flood of visitors needs more memory, only this process fails, instead of the whole node. The
-/// threads' stacks count against the limit with their full size, although they are mostly unused.
+/// The memory limit of this process. If a flood of visitors needs more memory, only this process fails, instead of the whole node. The full
+/// size of each thread's stack counts against the limit, although most of the stack is unused.
 const DATA_BYTES_MAX: u64 = 96 * 1024 * 1024;
 /// If memory runs out, the kernel ends this process before the tasks and the daemon.
 const OOM_SCORE: i32 = 500;
@@ -50,10 +50,10 @@ pub struct Prepared {
 }
 
 impl Prepared {
-    /// Takes what `runner::ingress::start` has passed to this process, and gives up root's rights.
+    /// Takes the descriptors that `runner::ingress::start` has passed to this process, and drops root privileges.
     ///
     /// # Errors
-    /// The process was started in another way, or cannot give up these rights.
+    /// The process was not started by that function, or cannot drop its privileges.
     pub fn take() -> io::Result<Prepared> {
         let socket = syscall::take_descriptor_3().ok_or_else(|| io::Error::other("this process must be started by the daemon"))?;
         let life = File::from(io::stdin().as_fd().try_clone_to_owned()?);
@@ -147,11 +147,11 @@ async fn accept_daemon(shared: Arc<Shared>, sockets: Arc<VisitorSockets>, listen
     }
 }
 
-/// Serves one connection of the daemon. If this process loses its connection to `discod links`, this function closes the daemon's
+/// Serves one connection from the daemon. If this process loses its connection to `discod links`, this function closes the daemon's
 /// connection. The daemon then reconnects, asks which sockets are missing, and sends them.
 async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: Async<UnixStream>) -> io::Result<()> {
-    // Only the daemon's main connection must end when the connection to `discod links` is lost. Queries (`Requests`, `Counts`) arrive as
-    // the first message on separate connections, so do not watch for that loss until after the first message.
+    // Losing the connection to `discod links` must close the daemon's main connection, but no other. Queries (`Requests`, `Counts`) arrive
+    // as the first message on separate connections, so do not watch for that loss until after the first message.
     let mut received = wire::receive(&mut &stream).await?;
     while let Some(message) = received {
         match message {
@@ -161,7 +161,7 @@ async fn serve_daemon(shared: &Arc<Shared>, sockets: &VisitorSockets, stream: As
                 let table = Table::new(table);
                 shared.requests.keep(|service| table.has_service(service));
                 if table.is_empty() {
-                    // Other programs may use the ports now.
+                    // Close the sockets, so that other programs can use the ports.
                     *sockets.open() = [None, None];
                     shared.secure_port.store(0, Relaxed);
                 }

@@ -90,7 +90,7 @@ impl Front {
         let (route, called) = found.ok_or_else(|| refuse(StatusCode::NOT_FOUND, "nothing is public here"))?;
         let running = running.insert(Running::new(self.shared.requests.clone(), route.clone(), &parts));
         if route.name.path != "/" && leads_up(parts.uri.path()) {
-            return Err(refuse(StatusCode::BAD_REQUEST, "the path leads out of the public part"));
+            return Err(refuse(StatusCode::BAD_REQUEST, "the path must not contain `..`"));
         }
         // A proxy in front of this one may have terminated TLS. Treat such a request as secure, because a redirect to HTTPS would loop for
         // ever.

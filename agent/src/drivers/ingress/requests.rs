@@ -1,4 +1,4 @@
-//! Counts the requests of visitors, and remembers the newest ones for `disco logs --requests`.
+//! Counts visitors' requests, and remembers the newest ones for `disco logs --requests`.
 //!
 //! The requests are kept only in memory, because this process cannot open files. The memory is allocated only when requests arrive.
 
@@ -47,7 +47,7 @@ pub struct Answered {
     pub task: Option<TaskNumber>,
 }
 
-/// Which requests the daemon wants.
+/// A filter that selects the requests to return to the daemon.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Wanted {
     /// The full name of the service.
@@ -71,7 +71,7 @@ pub struct Wanted {
 pub struct Batch {
     #[n(0)]
     pub requests: Vec<Answered>,
-    /// How many requests after [`Wanted::after`] were forgotten before the daemon asked.
+    /// How many requests with a number above [`Wanted::after`] had already been evicted when the daemon asked.
     #[n(1)]
     pub missed: u64,
     /// More wanted requests follow after this batch.
@@ -103,7 +103,7 @@ struct Known {
 
 struct OfService {
     /// The first request gets the number `begin + 1`. `begin` is higher than all numbers that were used for this service before, whether in
-    /// an earlier run of this process or the last time that the service was public.
+    /// an earlier run of this process or during an earlier period in which the service was public.
     begin: u64,
     requests: u64,
     errors: u64,
@@ -134,7 +134,7 @@ impl Requests {
         let skipped = if wanted.newest == 0 { 0 } else { count.saturating_sub(wanted.newest as usize) };
         let requests = service.newest.iter().filter(is_wanted).skip(skipped).take(BATCH).cloned().collect();
         // Report no missed requests if `wanted.after` is a number from an earlier run of this process. Also report none if the daemon asks
-        // about a single task, because we do not know which task the forgotten requests belonged to.
+        // about a single task, because we do not know which task the evicted requests belonged to.
         let oldest = service.newest.front().filter(|_| wanted.after > service.begin && wanted.task.is_none());
         let missed = oldest.map_or(0, |oldest| (oldest.number - 1).saturating_sub(wanted.after));
         Batch { requests, missed, has_more: count - skipped > BATCH }
@@ -217,7 +217,7 @@ mod tests {
         (0..REQUESTS_KEPT * 2).for_each(|_| note(&requests, "busy", 200, 2));
         let find = |service: &str| requests.find(&Wanted { service: service.into(), ..Wanted::default() });
         assert_eq!(find("quiet").requests[0].status, 503);
-        assert_eq!(find("busy").requests[0].number, begin(&requests, "busy") + REQUESTS_KEPT as u64 + 2, "the oldest are forgotten");
+        assert_eq!(find("busy").requests[0].number, begin(&requests, "busy") + REQUESTS_KEPT as u64 + 2, "the oldest should be evicted");
         let count = |service: &str, requests: usize, errors| Count { service: service.into(), requests: requests as u64, errors };
         assert_eq!(requests.counts(), [count("busy", REQUESTS_KEPT * 2, 0), count("quiet", 1, 1)]);
         requests.keep(|service| service == "quiet");

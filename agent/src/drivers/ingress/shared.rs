@@ -27,7 +27,7 @@ impl Shared {
         Shared { live, visitors, links, tasks, logins, requests: Arc::default(), spawner, secure_port: AtomicU16::new(0) }
     }
 
-    /// Where visitors reach the host by HTTPS.
+    /// The base URL at which visitors reach `host` over HTTPS.
     pub fn secure_address(&self, host: &str) -> String {
         match self.secure_port.load(Relaxed) {
             0 | 443 => format!("https://{host}"),

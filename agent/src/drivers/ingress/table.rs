@@ -1,4 +1,4 @@
-//! The process's routes and certificates, indexed for looking up requests. A new table takes effect immediately, without closing any
+//! The process's routes and certificates, indexed by host name. A new table takes effect immediately, without closing any
 //! connections.
 
 use crate::model::{
@@ -130,8 +130,8 @@ impl fmt::Debug for Live {
     }
 }
 
-/// If the client sends no server name, or a name without a certificate, the handshake ends with an alert. So the client never sees a
-/// certificate for a different name.
+/// If the client sends no server name, or a name for which there is no certificate, the handshake ends with an alert. So the client never
+/// sees a certificate for a different name.
 impl ResolvesServerCert for Live {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         self.now().certificate(&hello.server_name()?.to_ascii_lowercase()).cloned()
@@ -173,7 +173,7 @@ mod tests {
             let found = table.find(host, path, true).map(|(route, _)| route.service.clone());
             assert_eq!(found.as_deref(), expected, "{host}{path}");
         }
-        assert!(table.find("a.org.localhost", "/", false).is_none(), "only for visitors on this machine");
+        assert!(table.find("a.org.localhost", "/", false).is_none(), "`.localhost` names should work only for local visitors");
     }
 
     #[test]

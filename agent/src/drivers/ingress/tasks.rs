@@ -106,7 +106,7 @@ impl Tasks {
         let (limit, mut last) = (Duration::from_millis(route.timeout_ms), None);
         for _ in 0..TRIES {
             let (mut sender, lease) = self.connect(route).await.map_err(|error| {
-                log::debug!("no task of {} takes a request: {error}", route.service);
+                log::debug!("no task of {} can accept the request: {error}", route.service);
                 Failure::NoTask
             })?;
             last = lease.task();

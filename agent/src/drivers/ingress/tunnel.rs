@@ -13,7 +13,7 @@ use std::{
 
 const PIECE_BYTES: usize = 16 * 1024;
 
-/// Returns when one side has ended.
+/// Copies until either side closes its connection.
 pub async fn join(visitor: OnUpgrade, task: OnUpgrade) {
     let (Ok(visitor), Ok(task)) = zip(visitor, task).await else { return };
     let (Some((mut visitor, mut up)), Some((mut task, mut down))) = (streams(visitor), streams(task)) else { return };
@@ -22,7 +22,7 @@ pub async fn join(visitor: OnUpgrade, task: OnUpgrade) {
         ended => ended,
     });
     if let Err(error) = both.await {
-        log::debug!("a connection after an upgrade broke: {error}");
+        log::debug!("an upgraded HTTP connection broke: {error}");
     }
     // Close both connections, so that neither the visitor nor the task keeps waiting.
     let _ = zip(futures_lite::AsyncWriteExt::close(&mut visitor), futures_lite::AsyncWriteExt::close(&mut task)).await;

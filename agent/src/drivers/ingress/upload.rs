@@ -29,7 +29,7 @@ impl Progress {
         self.moved.store(self.begun.elapsed().as_millis() as u64, Relaxed);
     }
 
-    /// Returns when no data has arrived for this long.
+    /// Waits until no data has arrived for the duration `limit`.
     pub async fn until_stuck(&self, limit: Duration) {
         loop {
             let rests = self.begun.elapsed().saturating_sub(Duration::from_millis(self.moved.load(Relaxed)));

@@ -28,8 +28,8 @@ struct Open {
     last: u64,
 }
 
-/// One connection of a visitor. It counts against the limits until its last request has ended, because a WebSocket outlives the HTTP
-/// connection that started it.
+/// One connection of a visitor. It counts against the limits until its last request has ended. That can be after the HTTP connection has
+/// ended, because a WebSocket outlives the connection that started it.
 pub struct Visitor {
     visitors: Arc<Visitors>,
     number: u64,
@@ -144,7 +144,7 @@ mod tests {
         assert_eq!(leaving.len(), 1);
         assert_ne!(leaving, [0], "the busy connection should not be asked to close");
         drop(all);
-        assert_eq!(visitors.count(), 1, "the request still counts");
+        assert_eq!(visitors.count(), 1, "a connection with a request in progress should still be counted");
     }
 
     #[test]

@@ -17,7 +17,7 @@ pub const RECORD_BYTES_MAX: usize = 5 + 16 * 1024 + 256;
 /// The maximum size of an encrypted message. A message is one data record, sometimes preceded by a short record that announces a key
 /// update.
 pub const SEALED_BYTES_MAX: usize = RECORD_BYTES_MAX + 512;
-/// Only one connection uses the buffers at a time. So a connection without traffic needs no memory for them.
+/// Only one connection uses the buffers at a time. So an idle connection needs no buffers of its own.
 pub struct Buffers {
     pub plain: Vec<u8>,
     pub sealed: Vec<u8>,

@@ -1,5 +1,5 @@
-//! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes forward the TCP connections that one
-//! service makes to another service (a link). A carrier forwards one such connection at a time, and is then reused.
+//! A carrier is a TLS connection between the `discod links` processes of two nodes. These processes implement links: they forward the TCP
+//! connections that one service makes to another. A carrier forwards one such connection at a time, and is then reused.
 //!
 //! rustls encrypts and decrypts in buffers that all carriers share. So a carrier without traffic needs memory only for its keys. Each
 //! message is one TLS record, and its first byte is its [`Kind`].
@@ -272,7 +272,7 @@ impl Carrier {
         self.waiting.borrow_mut().pop_front()
     }
 
-    /// Waits for the next message. Callers use this while the carrier is not carrying a link's connection.
+    /// Waits for the next message. Use this only while the carrier is not forwarding a connection.
     ///
     /// # Errors
     /// As [`Carrier::receive`].
@@ -335,7 +335,7 @@ async fn shake_hands(mut socket: &Async<TcpStream>, mut tls: Tls) -> io::Result<
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
                 (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })
             }
-            // rustls lets a server send data before it has checked the client's certificate. So read on until the handshake has ended.
+            // rustls lets a server send data before it has checked the client's certificate. So keep reading until the handshake has ended.
             Tls::Server(tls) => {
                 let (discard, step) = shake(tls.process_tls_records(&mut received), &mut answer)?;
                 (discard, if matches!(step, Step::Done) && tls.is_handshaking() { Step::Read } else { step })

@@ -26,10 +26,11 @@ use std::{
 
 /// How long to look for a task that answers.
 const PATIENCE: Duration = Duration::from_secs(10);
-/// Another node may learn about a new task up to this much later than this node. A worker asks the leader for updates once per second.
+/// How much later than this node another node may learn about a new task. The delay arises because a worker asks the leader for updates
+/// only once per second.
 const TABLES_DIFFER: Duration = Duration::from_secs(2);
 const AGAIN: Duration = Duration::from_millis(100);
-/// Send keepalive packets after this idle time. The kernel forgets a redirected connection after five days without packets
+/// Send keepalive packets after this idle time. Without them, the kernel would forget a redirected connection after five idle days
 /// (`nf_conntrack_tcp_timeout_established`).
 const ALIVE: Duration = Duration::from_secs(3600);
 
@@ -58,8 +59,8 @@ async fn connect(shared: &Shared, caller: &Async<TcpStream>, service: &str, targ
     caller.get_ref().set_nodelay(true)?;
     sockopt::set_socket_keepalive(caller, true)?;
     sockopt::set_tcp_keepidle(caller, ALIVE)?;
-    // A future keeps the memory of its largest step until it ends. So box this step to free its memory as soon as it is done, because most
-    // connections stay open much longer than it takes to connect.
+    // A future keeps the memory of its largest step until it ends. Most connections stay open much longer than it takes to connect, so box
+    // this step to free its memory as soon as it is done.
     let (_, upstream) = Box::pin(connect_upstream(shared, service, target, port, None)).await?;
     shared.facts.borrow_mut().opened(service, target);
     let relayed = match &upstream {
@@ -123,8 +124,8 @@ pub async fn connect_upstream(
                 break;
             }
         }
-        // If the calling task has only just started, the other node may not know about it yet, and refuses its connections. So retry after
-        // a refusal, for up to `TABLES_DIFFER`.
+        // If the calling task has only just started, the other node may not know about it yet and may refuse its connections. So retry
+        // after a refusal, for up to `TABLES_DIFFER`.
         if !has_task || last.kind() != ErrorKind::ConnectionRefused || begun.elapsed() >= TABLES_DIFFER {
             failed(&last.to_string(), true);
             return Err(last);
@@ -149,8 +150,8 @@ fn take_next<'a>(left: &mut Vec<&'a Endpoint>, wanted: Option<TaskNumber>, is_av
     Some(left.remove(next))
 }
 
-/// Opens the connection to a task on another node. `has_choice` says whether yet another node has a task that could take the connection. If
-/// so, this function fails after the first timeout instead of trying more carriers.
+/// Opens the connection to a task on another node. `has_choice` says whether a third node also has a task that could take the connection.
+/// If so, this function fails after the first timeout instead of trying more carriers.
 async fn over_carrier(shared: &Shared, endpoint: &Endpoint, open: &Open, has_choice: bool) -> io::Result<Rc<Carrier>> {
     // Try the idle carriers first. They may have broken while they were idle, so if none of them works, open a new carrier.
     while let Some(carrier) = shared.existing(endpoint.node).await {

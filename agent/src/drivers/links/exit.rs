@@ -37,7 +37,7 @@ const UNUSED: Duration = KEPT_FOR.saturating_add(Duration::from_secs(10));
 /// # Errors
 /// The carrier is broken. This is normal when a node or a task ends.
 pub async fn serve(shared: Rc<Shared>, socket: Async<TcpStream>) -> io::Result<()> {
-    // The short steps are boxed, so that an open connection does not keep their memory.
+    // Box the futures of the short-lived steps, so that their memory is freed while the connection stays open.
     let carrier = Box::pin(Carrier::accept(&shared.keys, socket)).await?;
     let first = within(UNUSED, carrier.next(&shared.buffers)).await?;
     match first {
@@ -83,8 +83,8 @@ pub async fn answer(shared: &Rc<Shared>, carrier: &Carrier, mut message: (Kind, 
     }
 }
 
-/// A node may connect only for its own tasks, and only if their service declares the link. So a compromised node can reach only the
-/// services that its tasks may reach.
+/// A node may connect only on behalf of its own tasks, and only if their service declares the link. So a compromised node can reach only
+/// the services that its tasks may reach.
 fn may_connect(table: &LinkTable, node: NodeId, open: &Open) -> bool {
     let declared = table.callers.iter().find(|caller| caller.service == open.service && caller.target == open.target);
     let is_public = || table.targets.get(&open.target).is_some_and(|target| target.public_ports.contains(&open.port));

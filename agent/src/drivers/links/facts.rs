@@ -22,7 +22,8 @@ pub struct LinkFacts {
     /// Connections that are open now.
     #[n(2)]
     pub open: u64,
-    /// `opened` counts the connections that reached a task since the process started. `failed` counts the connections that reached no task.
+    /// `opened` counts the connections that have reached a task since the process started. `failed` counts the connections that reached no
+    /// task.
     #[n(3)]
     pub opened: u64,
     #[n(4)]
@@ -49,7 +50,7 @@ struct Counts {
     failing_since: Option<Instant>,
 }
 
-/// The facts about all links. Only declared links have an entry, so their number is limited.
+/// The facts about all links. Only declared links have an entry, so the number of entries is limited.
 #[derive(Default)]
 pub struct Facts(BTreeMap<(String, String), Counts>);
 

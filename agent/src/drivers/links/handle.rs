@@ -1,5 +1,6 @@
 //! The daemon's supervisor for the process `discod links`, which forwards connections between services. The supervisor keeps the process
-//! running while the node needs it. It sends the process the table of links, and the connections that arrive from other nodes.
+//! running while the node needs it. It also passes the table of links to the process, as well as the connections that arrive from other
+//! nodes.
 
 use super::{
     LinkFacts, SOCKET,
@@ -74,7 +75,7 @@ impl Links {
 
     /// Replaces the table.
     pub fn set(&self, table: LinkTable) {
-        // Sending cannot fail, because the receiver lives as long as the executor.
+        // Sending cannot fail, because the receiver lives as long as the executor does.
         let _ = self.tables.try_send(table);
     }
 
@@ -104,7 +105,8 @@ impl Links {
         stream.into_inner()
     }
 
-    /// Connects to a port of a task of this node, from inside the task's network. So this also works if the task listens only at 127.0.0.1.
+    /// Connects to a port of a local task. The connection is made from inside the task's network, so it works even if the task listens only
+    /// at 127.0.0.1.
     ///
     /// # Errors
     /// A message for the user, for example that nothing listens on the port.
@@ -192,7 +194,7 @@ async fn start(place: &Place) -> io::Result<()> {
         return runner::ask(&place.runner, begin).await.map(drop);
     }
     let place = place.clone();
-    // Use /proc/self/exe, not the program's path: another program may have replaced the file.
+    // Use /proc/self/exe, not the program's path: the file at that path may have been replaced by a different program.
     let run = move || command("/proc/self/exe".as_ref(), &place.folder, &place.runner).status();
     match helpers::unblock(run).await? {
         status if status.success() => Ok(()),

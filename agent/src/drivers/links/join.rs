@@ -2,9 +2,9 @@
 //! third node, which joins the two connections. Each connection to the third node is a carrier, a TLS connection between two `discod links`
 //! processes.
 //!
-//! The calling node sends `Through` to the third node, naming the node that it wants to reach. That node has already opened an idle carrier
-//! to the third node (see `offers`). The third node takes this carrier and sends `Join` on it. Then the two end nodes start a new TLS
-//! session with each other over the joined connection. So the third node only copies bytes that it cannot decrypt, and the called node
+//! The calling node sends `Through` to the third node, naming the node that it wants to reach. The called node has already opened an idle
+//! carrier to the third node (see `offers`). The third node takes this carrier and sends `Join` on it. Then the two end nodes start a new
+//! TLS session with each other over the joined connection. So the third node only copies bytes that it cannot decrypt, and the called node
 //! authenticates the caller as usual.
 
 use super::{
@@ -46,7 +46,7 @@ pub async fn serve(shared: &Rc<Shared>, caller: Carrier, wanted: &[u8]) -> io::R
     } else if [caller.node, wanted].iter().all(|node| shared.setting().table.connects.contains(node)) {
         take(shared, wanted).await
     } else {
-        Err(io::Error::other("this node does not connect the two nodes"))
+        Err(io::Error::other("this node is not a relay for these two nodes"))
     };
     match found {
         Ok(called) => {
@@ -65,7 +65,7 @@ async fn take(shared: &Shared, node: NodeId) -> io::Result<Carrier> {
             carrier.tell(&shared.buffers, Kind::Join, &[]).await?;
             within(OPENED, carrier.next(&shared.buffers)).await
         };
-        // A kept carrier may have broken while it was idle. Then try the next carrier.
+        // A kept carrier may have broken while it was idle. In that case, try the next carrier.
         if let Ok((Kind::Opened, _)) = announced.await {
             return Ok(carrier);
         }

@@ -13,7 +13,7 @@ use std::{
 
 /// How many incoming TLS handshakes may run at the same time. Each handshake needs several kilobytes.
 const HANDSHAKES_MAX: usize = 16;
-/// How many outgoing TLS handshakes may run at the same time. The limit is low because their buffers fragment the heap: they are allocated
+/// How many outgoing TLS handshakes may run at the same time. The limit is low because handshake buffers fragment the heap: they end up
 /// between the allocations of long-lived connections.
 const OWN_HANDSHAKES_MAX: usize = 8;
 /// Limits on connections that have not presented a certificate yet: in total, and from one address.

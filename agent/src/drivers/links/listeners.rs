@@ -1,6 +1,6 @@
 //! The listening sockets for links and public ports. (A link lets the tasks of one service connect to another service, its target.) This
-//! module opens and closes the sockets to match the daemon's table of links. A link listens only on the ports at which a task of its target
-//! can be reached.
+//! module opens and closes the sockets to match the daemon's table of links. A link listens on a port only if a task of its target can be
+//! reached at that port.
 
 use super::{entry, runner, shared::Shared};
 use crate::{
@@ -134,8 +134,8 @@ async fn until_ended(shared: Rc<Shared>, process: Async<ProcessHandle>) {
     shared.has_changed();
 }
 
-/// The ports on which at least one task of the link's target listens. If the target is outside the cluster, this is the port in its
-/// address.
+/// The ports on which at least one task of the link's target listens. If the target is outside the cluster, returns the port in the
+/// target's address.
 fn ports_of<'a>(table: &'a LinkTable, link: &Link) -> impl Iterator<Item = u16> + use<'a> {
     let target = table.targets.get(&link.target);
     let external = target.and_then(|target| target.external.as_ref()?.rsplit_once(':')?.1.parse().ok());

@@ -39,7 +39,7 @@ pub struct Visit {
 /// The answer to [`Visit`]. `task`: `None` if the service is outside the cluster.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Visited {
-    /// The connection to the task follows (`drivers::descriptor`).
+    /// The socket that is connected to the task is sent next (`drivers::descriptor`).
     #[n(0)]
     Direct {
         #[n(0)]

@@ -2,7 +2,7 @@
 //! `model/link.rs` has the table of all links.
 //!
 //! A separate process, `discod links`, does this work. The process runs as long as the node has links or public ports. Because it is
-//! separate from the daemon, connections survive when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
+//! separate from the daemon, connections stay open when the daemon restarts or hangs, and heavy traffic does not delay the daemon's
 //! heartbeats.
 //!
 //! The module `entry` receives a connection that a task of this node makes to a link, or that a visitor makes to a public port. If the

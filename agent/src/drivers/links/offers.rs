@@ -64,7 +64,7 @@ async fn keep_offering(shared: Rc<Shared>, node: NodeId, address: String) {
     }
 }
 
-/// Waits until the other node uses the carrier. Returns the first message.
+/// Offers a new carrier and waits until the other node uses it. Returns the first message.
 async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carrier, (Kind, Vec<u8>))> {
     let carrier = Carrier::connect(&shared.keys, node, address).await?;
     carrier.tell(&shared.buffers, Kind::Offer, &[]).await?;
@@ -72,8 +72,8 @@ async fn offer(shared: &Shared, node: NodeId, address: &str) -> io::Result<(Carr
     Ok((carrier, first))
 }
 
-/// Handles a `Join` message: the other end has joined this connection to a third node that, like this node, accepts no incoming
-/// connections. Starts a new TLS session with that node and serves it. See the module `join`.
+/// Handles a `Join` message: the other end has connected this carrier to a third node. Like this node, the third node accepts no incoming
+/// connections. Starts a new TLS session with the third node and serves that session. See the module `join`.
 async fn follow(shared: &Rc<Shared>, carrier: Carrier) -> io::Result<()> {
     carrier.tell(&shared.buffers, Kind::Opened, &[]).await?;
     let carrier = Carrier::answer(&shared.keys, carrier.into_socket()?).await?;

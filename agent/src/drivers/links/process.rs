@@ -34,7 +34,7 @@ const AGAIN_FIRST: Duration = Duration::from_millis(20);
 const AGAIN_MAX: Duration = Duration::from_millis(250);
 /// How often to check whether this process is still needed.
 const LOOK: Duration = Duration::from_secs(5);
-/// The process exits if the daemon has not sent it a table of links this long after it started.
+/// How long the process waits after its start for the daemon's first table of links. If no table arrives, the process exits.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 
 /// The state of the process after it has created its socket. The process has no threads yet at this point, so it can still fork.
@@ -88,8 +88,8 @@ impl Prepared {
     }
 }
 
-/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or when its socket file was
-/// deleted or replaced by another process.
+/// Updates the listeners and offers whenever the table changes. Returns when the process is no longer needed, or when another process has
+/// deleted or replaced this process's socket file.
 async fn follow(shared: &Rc<Shared>, changes: &Receiver<()>, is_ours: impl Fn() -> bool) {
     let (begun, mut listeners, mut offers, mut pause) = (Instant::now(), Listeners::default(), Offers::default(), AGAIN_FIRST);
     loop {

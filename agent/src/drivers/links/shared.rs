@@ -20,7 +20,7 @@ pub const KEPT_FOR: Duration = Duration::from_secs(60);
 /// for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(10);
-/// After a failure, a node's tasks are tried last for this long.
+/// For this long after a connection to a node has failed, that node's tasks are tried last.
 const AVOIDED: Duration = Duration::from_secs(5);
 
 /// An idle carrier, and the time at which it became idle.
@@ -77,8 +77,8 @@ impl Shared {
     }
 
     /// Installs a new table. Immediately closes the public ports that are no longer in the table, because the runner may be waiting for
-    /// such a port in order to start a task. This cannot be left to the loop that updates the listeners: that loop may be blocked on a
-    /// request to the runner, which does not answer while it waits.
+    /// such a port to become free before it starts a task. This cannot be left to the loop that updates the listeners: that loop may be
+    /// blocked on a request to the runner, and the runner does not answer while it waits for the port.
     pub fn follow(&self, setting: Setting) {
         self.published.borrow_mut().retain(|port, _| setting.table.published.contains(port));
         *self.setting.borrow_mut() = Rc::new(setting);
@@ -128,7 +128,7 @@ impl Shared {
         self.keep(carrier.node, Rc::new(carrier));
     }
 
-    /// Whether `node` has recently offered a carrier. If so, this node does not need to call it.
+    /// Whether `node` has recently offered a carrier. If so, this node does not need to open a carrier to `node`.
     pub fn gets_offers(&self, node: NodeId) -> bool {
         self.offered.borrow().get(&node).is_some_and(|since| since.elapsed() < KEPT_FOR)
     }
@@ -158,7 +158,7 @@ impl Shared {
     }
 }
 
-/// Counts a connection as long as it exists.
+/// A guard that counts one connection until the guard is dropped.
 pub struct Counted {
     shared: Rc<Shared>,
     is_foreign: bool,

@@ -15,7 +15,7 @@ use std::{
     rc::Rc,
 };
 
-/// Answers each [`Visit`] on the socket that comes with it.
+/// Answers each [`Visit`]. The answer goes to the socket that was sent along with the `Visit`.
 ///
 /// # Errors
 /// The other process has closed the connection.

@@ -32,7 +32,7 @@ const KEPT_FOR: Duration = Duration::from_secs(60);
 #[derive(Default)]
 pub(super) struct CallbackStreams {
     port: Callbacks,
-    /// On a manager: the nodes that call back.
+    /// On a manager: the nodes that it reaches by callback.
     nodes: Mutex<BTreeMap<NodeId, Sender<CallbackId>>>,
     /// On a node that cannot be called: the managers and their addresses, each with the future that reads its stream.
     managers: Mutex<BTreeMap<(NodeId, String), Task<()>>>,
@@ -58,8 +58,8 @@ impl Peers {
         requests
     }
 
-    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no callback stream. The caller must then
-    /// connect to the node's address.
+    /// Returns a new channel that reaches the node by callback. Returns `None` if the node has no callback stream, in which case the caller
+    /// must connect to the node's address.
     pub(super) fn channel_by_callback(&self, node: NodeId, address: &str) -> Option<Channel> {
         let requests = locked(&self.0.callbacks.nodes).get(&node).filter(|requests| !requests.is_closed())?.clone();
         let tls = (self.0.tls)(Expected::Node(node));

@@ -16,7 +16,7 @@ use tonic::Status;
 pub struct ImageSource {
     pub node: NodeId,
     image: Digest,
-    /// Do not let the node ask others for the image.
+    /// If set, the node must not ask other nodes for the image.
     only_here: bool,
     channel: Channel,
 }
@@ -26,7 +26,7 @@ pub struct ImageSource {
 pub struct ImageDocuments {
     /// The digests and sizes of the image's index, manifest and configuration. Empty if the node cannot get the image.
     pub documents: Vec<(Digest, u64)>,
-    /// A user has pushed the image, so no registry has it.
+    /// Whether a user has pushed the image, in which case no registry has it.
     pub is_pushed: bool,
 }
 

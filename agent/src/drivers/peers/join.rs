@@ -42,7 +42,7 @@ pub struct Admitted {
 
 pub enum Answer {
     Admitted(Box<Admitted>),
-    /// The other node does not belong to a cluster yet either. Contains that node's id.
+    /// Like this node, the other node does not belong to a cluster yet. Contains that node's id.
     Unformed(Option<NodeId>),
     /// The cluster will never accept this request. Contains the reason.
     Never(String),
@@ -113,7 +113,8 @@ fn refused(status: &Status) -> Answer {
 }
 
 /// Whether the same request will never be accepted: the token is invalid, or the cluster does not want this node or its build. Two other
-/// failures are not final. A server with another CA never received the request, and a full cluster may have room later.
+/// failures are not final. One is a server with another CA, which never received the request. The other is a full cluster, which may have
+/// room later.
 fn is_final(status: &Status) -> bool {
     matches!(code_of(status), "token_unknown" | "token_expired" | "token_used" | "denied" | "invalid" | "removed" | "taken" | "too_old")
         || matches!(status.code(), Code::InvalidArgument | Code::Unimplemented)

@@ -27,7 +27,7 @@ const QUEUE_BATCHES: usize = 64;
 const QUEUE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// If a stream was open for at least this long, its connection worked. When such a stream breaks, the pause is reset to its minimum.
+/// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
 
 /// The connection to one node. Dropping it closes the stream.
@@ -78,7 +78,7 @@ impl Link {
         if self.queued_bytes.load(Ordering::Relaxed) + size > QUEUE_BYTES {
             return false;
         }
-        // Add the bytes before queueing the batch, because `Carrier` may take the batch and subtract its bytes immediately.
+        // Increase the counter before queueing the batch, because `Carrier` may take the batch and decrease the counter immediately.
         self.queued_bytes.fetch_add(size, Ordering::Relaxed);
         let taken = self.queue.try_send(batch).is_ok();
         if !taken {

@@ -1,8 +1,8 @@
 //! The gRPC connections (links) to other nodes: all requests and messages from this node to other nodes pass through here.
 //!
-//! Each node has one channel. It opens with the first message and closes after `IDLE_MAX` without traffic. Raft messages have their own
-//! stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost messages. Slow calls run as async
-//! tasks. When such a call finishes, it reports its result as exactly one `Input` to the replica (this node's cluster logic).
+//! There is one channel to each node. It opens with the first message and closes after `IDLE_MAX` without traffic. Raft messages have their
+//! own stream with a short queue (`link`). When the queue is full, messages are dropped: Raft tolerates lost messages. Slow calls run as
+//! async tasks. When such a call finishes, it reports its result as exactly one `Input` to the replica (this node's cluster logic).
 
 mod callbacks;
 mod images;
@@ -74,7 +74,7 @@ struct Shared {
 }
 
 impl Peers {
-    /// Starts without links. The results of calls and broken links are reported through `replica`.
+    /// Starts without links. Broken links and the results of calls are reported through `replica`.
     pub fn new(spawner: Spawner, replica: ReplicaHandle, tls: TlsFor) -> Peers {
         Peers(Arc::new(Shared {
             spawner,
@@ -88,20 +88,20 @@ impl Peers {
         }))
     }
 
-    /// Logs a warning, once, if the certificate check failed, in either direction, with every node that this node asked. In that situation,
-    /// this node cannot rejoin without an administrator's help.
+    /// Logs a warning once if `rejected` is set. That means that every node that we asked has rejected our certificate, or we have rejected
+    /// theirs. In that situation, this node cannot rejoin without an administrator's help.
     fn note_rejected(&self, rejected: bool, why: &str) {
         let was = self.0.rejected.swap(rejected, Ordering::Relaxed);
         if rejected && !was {
             log::warn!(
                 "this node and the other nodes do not accept each other's certificates: {why}. If the certificate authority was replaced \
-                 while this node did not run, remove it with `disco node rm`, then let it join again with an empty data dir"
+                 while this node was down, remove the node with `disco node rm`, then let it join again with an empty data dir"
             );
         }
     }
 
-    /// Queues Raft messages for a member, together with the current readings of this node's clocks. If the queue is full, the rest is
-    /// dropped and the node is reported unreachable.
+    /// Queues Raft messages for a member, together with the current readings of this node's clocks. If the queue is full, the messages that
+    /// do not fit are dropped, and the node is reported unreachable.
     pub fn send(&self, node: NodeId, address: &str, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) {
         let all_taken = self.with_link(node, address, |link| link.push(to, messages, clocks));
         if !all_taken {
@@ -249,7 +249,7 @@ impl Peers {
 
     /// Runs a program in the environment of a task on another node.
     ///
-    /// This uses a separate connection. On a shared connection, input or output that is not read would block the Raft messages between
+    /// This uses a separate connection. On a shared connection, unread input or output would block the Raft messages between
     /// these nodes.
     ///
     /// # Errors
@@ -296,7 +296,7 @@ impl Peers {
         self.channel_by_callback(node, address).map_or_else(|| self.client(node, address), |channel| channel.peer_client())
     }
 
-    /// Opens a new channel to a node. Uses a callback if the node cannot be called.
+    /// Opens a new channel to a node. Uses a callback if the node accepts no incoming connections.
     fn separate_channel(&self, node: NodeId, address: &str) -> Channel {
         self.channel_by_callback(node, address).unwrap_or_else(|| self.channel(address, Expected::Node(node)))
     }

@@ -23,7 +23,7 @@ use tonic::{Code, Status};
 /// even if each manager has several former addresses.
 const TRIES_MAX: usize = 32;
 
-/// Records that the leader answers at one of this node's seed addresses, but not at the address that it advertises.
+/// Records that the leader answers at one of this node's seed addresses, but not at the leader's advertised address.
 pub(super) struct Detour {
     advertised: String,
     instead: ManagerAddress,
@@ -34,9 +34,9 @@ pub(super) struct Detour {
 const DETOUR_FOR: Duration = Duration::from_secs(10);
 
 /// Sends the report to the nodes in `try_in_order`, one after the other, until a manager answers. A node may answer with just the leader's
-/// address. We then try the leader next, and return that answer if no manager answers. If we do not know which node is at an address, we
-/// cannot verify the answer. We then take only the managers' ids and addresses from it, and ask those managers directly, verifying their
-/// identity. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
+/// address. We then try the leader next, and fall back to returning that address if no manager answers. If we do not know which node is at
+/// an address, we cannot verify the answer. We then take only the managers' ids and addresses from it, and ask those managers directly,
+/// verifying their identity. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
 pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
@@ -84,8 +84,8 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                 }
                 return answer;
             }
-            // Accept this answer from a seed address too, because the server there has proved that it is a manager. The seeds are the only way
-            // to learn of the removal if all managers that this node knows have moved or are gone.
+            // Accept this answer from a seed address too, because the server there has proved that it is a manager. If all managers that
+            // this node knows have moved or are gone, it can learn of its removal only from the seeds.
             Err(status) if code_of(&status) == "removed" => return Input::Removed,
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::Doubled(way.node));

@@ -13,7 +13,7 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// # Errors
 /// The peer's refusal, or the peer was unreachable or too slow.
 pub(super) async fn send(mut peer: PeerClient<Channel>, to: MemberId, message: Vec<u8>, data: Arc<Vec<u8>>) -> Result<(), Status> {
-    assert!(data.len() <= SNAPSHOT_BYTES_MAX, "the replica keeps its state smaller than a snapshot may be");
+    assert!(data.len() <= SNAPSHOT_BYTES_MAX, "the replica must keep its state within the size limit for snapshots");
     let sent = async { peer.snapshot(chunks(to, message, data)).await.map(|_| ()) };
     let timeout = async {
         async_io::Timer::after(TIMEOUT).await;

@@ -7,7 +7,7 @@ use crate::{drivers::pki::Expected, model::query::ManagerAddress};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Visit {
     pub way: ManagerAddress,
-    /// Whether the node to ask was already known as a manager before this report.
+    /// Whether we already knew before this report that the node is a manager.
     pub known: bool,
 }
 

@@ -1,9 +1,9 @@
 //! Authenticates the caller of a request, and returns its identity as a `Principal`.
 //!
 //! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA signed the
-//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So a node or
-//! administrator removed from the lists is refused even on an open connection. An administrator whose CA is no longer trusted is also
-//! refused on an open connection.
+//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So once a node
+//! or administrator has been removed from the lists, even its open connections are refused. An administrator whose CA is no longer trusted
+//! is also refused on an open connection.
 
 use super::{
     admin_id,
@@ -58,7 +58,7 @@ pub enum Refusal {
     Expired,
     #[error("this administrator's certificate was revoked")]
     Revoked,
-    /// The list does not contain the administrator, but the lists of other nodes may be newer.
+    /// This node's list does not contain the administrator. Other nodes may have a newer list that does.
     #[error("this node {words}: the certificate was revoked long ago, or issued a moment ago", words = UNKNOWN_ADMIN)]
     Unlisted,
     /// The certificate cannot be read, or this build does not know its kind.

@@ -23,7 +23,7 @@ pub fn public_key(key: &[u8]) -> Result<Vec<u8>, PkiError> {
     Ok(open(key)?.public_key_raw().to_vec())
 }
 
-/// A request (DER) for a certificate of this key.
+/// Creates a certificate request (DER) for this key.
 ///
 /// # Errors
 /// The key is damaged, or not ed25519.
@@ -70,8 +70,8 @@ mod tests {
     #[test]
     fn a_modified_request_is_refused() {
         let csr = new_csr(&new_key()).expect("a valid key");
-        // The signature does not cover the bytes between the signed part and the 64 bytes of the signature: the algorithm's
-        // name (7 bytes) and the signature's header (3).
+        // Skip the bytes that the signature does not cover: the algorithm's name (7 bytes) and the signature's header (3 bytes). They lie
+        // between the signed part and the 64 bytes of the signature.
         let uncovered = csr.len() - 64 - 3 - 7..csr.len() - 64;
         for index in (0..csr.len()).filter(|index| !uncovered.contains(index)) {
             let mut touched = csr.clone();

@@ -2,7 +2,7 @@
 
 use crate::model::ids::{ClusterId, NodeId};
 
-/// Part of the error message when the caller requires a manager, but the server is not a manager.
+/// Part of the error message for a server that is not a manager although the caller requires one.
 pub const NOT_A_MANAGER: &str = "does not prove that it is a manager";
 /// Part of the error message when the caller does not know the manager.
 pub const UNKNOWN_MANAGER: &str = "is not one of the managers that this folder knows";

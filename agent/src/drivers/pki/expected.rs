@@ -11,7 +11,7 @@
 //! | caller | code | accepts |
 //! |---|---|---|
 //! | the user's `disco` | `ctl/src/cluster/client` | a manager that `.disco/managers` names; any manager while the file is missing |
-//! | a node with Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
+//! | a node, for Raft messages, snapshots, membership, forwarded requests, renewals, logs | `drivers/peers` | that node, by id and key |
 //! | a node that reports to a manager it knows | `drivers/peers/report.rs` | that node, by id and key |
 //! | a node that reports to a seed, or to a node that another node named | `drivers/peers/report.rs` | a manager |
 //! | a node that joins | `drivers/peers/join.rs` | a manager, by the CA whose digest is in the token |
@@ -19,7 +19,7 @@
 //! | `discod links`, which calls the same process on another node | `drivers/links/carrier.rs` | that node, by id |
 //! | a node that reads a list of seeds, or asks the cloud | `daemon/seeds.rs`, `sigv4-ec2` | a server certified by a public web CA |
 //! | a node that posts a notice | `drivers/notify.rs` | a server certified by a public web CA |
-//! | a node that asks a registry, or a CA for public names | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
+//! | a node that calls a registry or an ACME CA | `drivers/images`, `drivers/acme` | as above, or by a configured CA |
 
 use super::{Identity, PkiError, Subject};
 use crate::model::{ids::NodeId, io::Access};
@@ -28,7 +28,7 @@ use std::sync::{Arc, OnceLock, PoisonError, RwLock};
 /// Which server a caller accepts.
 #[derive(Clone, Debug)]
 pub enum Expected {
-    /// Only this node. If the caller's node list has a key for it, it must present that key.
+    /// Only the given node. If the caller's node list has a key for that node, the server must present that key.
     Node(NodeId),
     /// Any manager, or only the given one. The caller need not know the manager's key.
     Manager(Option<NodeId>),

@@ -56,7 +56,7 @@ pub enum FilesError {
     },
 }
 
-/// The files in one folder. In a data dir, only the process that holds its lock may write them.
+/// The files in one folder. In a data dir, only the process that holds the data dir's lock may write these files.
 #[derive(Clone, Debug)]
 pub struct KeyFiles {
     folder: PathBuf,
@@ -114,7 +114,7 @@ impl KeyFiles {
         Ok((all(CERTIFICATE, &self.required(CERTIFICATE)?)?, Authorities { trusted, version, ..Authorities::default() }))
     }
 
-    /// Saves the CAs that the node trusts. They are all in one file, so after a crash it has either the old or the new list.
+    /// Saves the CAs that the node trusts. They are all in one file, so after a crash the file has either the old or the new list.
     pub fn save_authorities(&self, known: &Authorities) -> Result<(), FilesError> {
         let certificates: String = known.trusted.iter().map(|ca| pem::certificate_to_pem(&ca.0)).collect();
         self.write(CA, format!("{VERSION}{}\n{certificates}", known.version).as_bytes(), 0o644)

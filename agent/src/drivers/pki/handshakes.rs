@@ -189,7 +189,7 @@ fn each_caller_accepts_only_the_expected_server_and_a_worker_cannot_pose_as_a_ma
     lists(vec![], vec![NodeId(1)]);
     assert!(!reached(Expected::Manager(None)), "a removed node must be refused");
 
-    // With a manager of an earlier release, the client pins the key of the first server that answers.
+    // When it expects a manager of an earlier release, the client pins the key of the first server that answers.
     let first = Expected::Unproven(Managers::new(vec![NodeId(2)]), Arc::default());
     assert!(handshake(caller.client_tls(first.clone()), worker.server_tls()).is_ok());
     assert!(
@@ -226,7 +226,7 @@ fn a_renewed_certificate_is_shown_through_the_same_settings() {
     let before = handshake(Arc::clone(&client_tls), Arc::clone(&server_tls))
         .expect("the handshake succeeds")
         .expect("the caller shows a certificate");
-    assert_eq!(server.renewal(), None, "its certificate is fresh");
+    assert_eq!(server.renewal(), None, "a fresh certificate must not need renewal");
     let csr = client.renewal().expect("two thirds of the certificate's lifetime have passed");
     let manager = server;
     manager.set_keyring(Some(&keyring(&authority))).expect("the keys belong to the certificate");
@@ -276,7 +276,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
             .expect("the certificate is for the same key");
         assert_eq!(trust.renewal(), None);
         assert_eq!(trust.certificate_status().newest_trusted_ca, trust.certificate_status().newest_signing_ca);
-        assert_eq!(trust.learn(&list_of(&[&old], false, 0)), Ok(false), "an older list is ignored");
+        assert_eq!(trust.learn(&list_of(&[&old], false, 0)), Ok(false), "an older list must be ignored");
     }
     // A node that does not know the new CA yet can call the nodes that know it, and these nodes can call each other.
     assert!(gets_through(&behind, &manager) && gets_through(&peer, &manager) && gets_through(&manager, &peer));
@@ -304,7 +304,7 @@ fn both_cas_are_trusted_during_a_replacement_and_only_the_new_one_afterwards() {
     let signed =
         manager.renew(NodeId(4), &public_key(&key).expect("a valid key"), &csr).expect("the manager has the key of a trusted authority");
     installed(&new, &signed, &key);
-    assert!(manager.set_keyring(Some(&keyring(&old))).is_err(), "no node trusts the CA of this keyring");
+    assert!(manager.set_keyring(Some(&keyring(&old))).is_err(), "a keyring for an untrusted CA must be refused");
     let after = keyring(&new);
     manager.set_keyring(Some(&after)).expect("the keyring has the key of the trusted CA");
     // The dropped CA can no longer renew a certificate. A certificate of that CA that is still on disk is ignored.

@@ -18,8 +18,8 @@ pub enum Subject {
     Node(NodeId),
     /// An administrator. The text is the id in the certificate.
     Admin(String),
-    /// The owner of a deploy certificate, who may only apply this project. The text is the id in the certificate. Older releases do not
-    /// know this form of name and refuse the certificate.
+    /// The owner of a deploy certificate, who may apply this project and do nothing else. The text is the id in the certificate. Older
+    /// releases do not know this form of name and refuse the certificate.
     Deploy(String, Project),
 }
 

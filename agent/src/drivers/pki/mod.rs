@@ -2,8 +2,8 @@
 //!
 //! Each cluster has its own certificate authority (CA); every join token contains the digest of the CA's certificate. Each
 //! node has an ed25519 key. Its certificate names the node and the cluster. Nodes accept each other based on the replicated node list, and
-//! ignore the validity period. So a node with an expired certificate still works, and a removed node is refused although its certificate is
-//! still valid.
+//! ignore the certificates' validity periods. So a node with an expired certificate still works, and a removed node is refused even if its
+//! certificate is still valid.
 //!
 //! The module `trust` holds the certificates that TLS presents and accepts, and can change them while the sockets stay open. `expected`
 //! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other modules are building blocks: the

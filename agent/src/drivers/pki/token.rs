@@ -1,8 +1,8 @@
 //! Join tokens as text, `DISCO1-<CA digest>-<secret>`, and the signatures that prove the possession of a token.
 //!
 //! With the CA digest, a joining node can check that the server belongs to the cluster before it sends anything. The secret
-//! itself is never sent: its SHA-256 is the seed of an ed25519 key pair, and the node signs its request with that key for
-//! one connection only. So a fake server learns nothing that it could use elsewhere.
+//! itself is never sent: its SHA-256 is the seed of an ed25519 key pair, and the node signs its request with that key. The signature is
+//! valid for one connection only. So a fake server learns nothing that it could use elsewhere.
 //!
 //! A machine without the disco program downloads it with a [`FetchPass`]. The pass is another signature made with the token's key. It is
 //! plain text, so a shell script can send it in an HTTP header. It allows only the download of programs.
@@ -80,7 +80,7 @@ impl JoinToken {
         FetchPass(self.sign(Purpose::Fetch))
     }
 
-    /// Returns the token with `sent` set, which means that the request contained the secret itself. See [`sent_token`].
+    /// Returns the token with its `sent` flag set. The flag means that the request contained the secret itself. See [`sent_token`].
     pub fn sent(&self) -> ShownToken {
         ShownToken { sent: true, ..ShownToken::new(&self.secret, self.key()) }
     }
@@ -201,9 +201,9 @@ mod tests {
         let proof = token.sign(join(&[1; 32], b"let me in"));
         let holds = |ca: &Certificate, purpose| proof.clone().check(std::slice::from_ref(ca), purpose).is_some();
         assert!(holds(&ours, join(&[1; 32], b"let me in")));
-        assert!(!holds(&theirs, join(&[1; 32], b"let me in")), "another cluster");
-        assert!(!holds(&ours, join(&[2; 32], b"let me in")), "another connection: replayed, or passed on");
-        assert!(!holds(&ours, join(&[1; 32], b"let her in")), "another request");
+        assert!(!holds(&theirs, join(&[1; 32], b"let me in")), "a proof must be invalid in another cluster");
+        assert!(!holds(&ours, join(&[2; 32], b"let me in")), "a proof must be invalid on another connection");
+        assert!(!holds(&ours, join(&[1; 32], b"let her in")), "a proof must be invalid for another request");
         assert!(!holds(&ours, Purpose::Fetch));
         // Two CAs are trusted while one replaces the other.
         assert_eq!(proof.check(&[theirs, ours.clone()], join(&[1; 32], b"let me in")), Some(ShownToken::new(secret, key_of(secret))));
@@ -212,7 +212,7 @@ mod tests {
         let read: FetchPass = pass.to_string().parse().expect("the text is valid");
         assert_eq!(read, pass);
         assert!(!pass.to_string().contains("0123456789"));
-        assert_eq!(read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")), None, "a pass does not allow joining");
+        assert_eq!(read.0.clone().check(std::slice::from_ref(&ours), join(&[0; 32], b"")), None, "a pass must not allow joining");
         assert_eq!(read.0.check(&[ours], Purpose::Fetch).map(|shown| shown.launch).as_deref(), Some("l1.2a"));
         assert_eq!(sent_token(secret), ShownToken { sent: true, ..ShownToken::new(secret, key_of(secret)) });
     }

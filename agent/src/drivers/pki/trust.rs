@@ -53,8 +53,8 @@ struct Shown {
     leaves: Vec<(usize, Vec<u8>)>,
     /// Index of the CA that signed the server's certificate.
     shows: usize,
-    /// The server's certificate and its CA, which is included so that a joining node can check the CA's digest. A manager's certificate has
-    /// the extra name that proves its role.
+    /// The certificates of the server and of its CA. The latter is included so that a joining node can check the CA's digest. A manager's
+    /// certificate has the extra name that proves its role.
     as_server: Arc<CertifiedKey>,
     /// The newest certificate, for outgoing connections.
     as_client: Arc<CertifiedKey>,
@@ -84,8 +84,8 @@ impl Trust {
     }
 
     /// Like `install`, with several certificates and CAs, at least one of each. Ignores a certificate that none of the CAs signed, as long
-    /// as a valid one remains. Such a certificate can remain on disk if the process stopped after removing a CA, but before removing the
-    /// certificate that the CA had issued to this node.
+    /// as a valid one remains. A certificate without a CA can be left on disk if the process stopped after removing a CA, but before
+    /// removing the certificate that the CA had issued to this node.
     ///
     /// # Errors
     /// As [`Trust::install`].
@@ -202,9 +202,9 @@ impl Trust {
         if let Some(keyring) = keyring {
             let known = self.shown()?.known.clone();
             // The keyring and the list of CAs are stored in two files, so during a replacement of the CA, one file can be a step ahead of
-            // the other. The keyring is ahead if the process stopped between writing the two files. The keyring is behind if this node
-            // learned from the answer to a report that the replacement has finished, but has not applied that log entry yet. In that case,
-            // the keyring still has the keys of both the new CA and the dropped CA.
+            // the other. The keyring is ahead if the process stopped between writing the two files. The keyring is behind if the answer to
+            // a report has told this node that the replacement has finished, but the node has not applied the corresponding log entry yet.
+            // In that case, the keyring still has the keys of both the new CA and the dropped CA.
             let mut opened = Err(PkiError::NoCluster);
             for ca in &known.trusted {
                 opened = opened.or_else(|_| Authority::open(&keyring.ca_key, &ca.0));
@@ -266,7 +266,7 @@ impl Trust {
     }
 
     /// A certificate request (DER) to renew this node's certificate. Returns `None` if no renewal is due. A renewal is due after two thirds
-    /// of the certificate's life, or when a new CA has to sign it.
+    /// of the certificate's life, or when this node needs a certificate from a new CA.
     pub fn renewal(&self) -> Option<Vec<u8>> {
         let newest = |shown: &Shown| shown.leaves.iter().any(|(place, _)| place + 1 == shown.anchors.len());
         let due = |shown: &Arc<Shown>| shown.identity.is_due(wall_ms()) || shown.known.certify && !newest(shown);
@@ -293,7 +293,7 @@ impl Trust {
         self.signer(true)?.sign_node(node, public_key, wall_ms())
     }
 
-    /// Checks an administrator's certificate request and returns its key. Fails early if this node could not sign it.
+    /// Checks an administrator's certificate request and returns its key. Fails early if this node is unable to sign certificates.
     ///
     /// # Errors
     /// The request is invalid, or this node holds no keyring.

@@ -3,7 +3,7 @@
 //! The cluster's CA must have signed the certificate, and the certificate must name the cluster. Administrator certificates and deploy
 //! certificates must be valid now. An expired node certificate is accepted, because nodes authenticate each other by the keys in the node
 //! list, and their clocks may be wrong. TLS also accepts callers without a certificate, because a joining node has none. The gRPC services
-//! allow such callers only to join.
+//! let such callers do nothing but join.
 
 use super::{
     Expected, PkiError, ca_cluster, ca_digest,
@@ -25,7 +25,7 @@ use webpki::KeyUsage;
 pub type CaDigest = [u8; 32];
 
 /// TLS settings for a joining node, which knows only the CA digest in its token. Before the node sends anything, the server
-/// must show the CA with this digest and a manager's certificate that this CA signed.
+/// must present two certificates: the CA certificate that has this digest, and a manager's certificate signed by this CA.
 pub fn joiner_tls(ca: CaDigest) -> Arc<ClientConfig> {
     proto::client_config(None, Arc::new(ByDigest(ca))).expect("this can only fail if a client key is given")
 }

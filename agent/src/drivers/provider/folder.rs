@@ -92,7 +92,7 @@ impl Instances {
         Instances { path: root.join("instances") }
     }
 
-    /// Creates the folder of an instance if it does not exist. If it exists, checks that this operation launched it.
+    /// Creates the folder of an instance if it does not exist. If it exists, checks that it belongs to the operation in `contents`.
     pub fn make(&self, contents: &Contents) -> Result<(), ProviderError> {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(&self.path).map_err(file("create", &self.path))?;
         let _lock = lock(&self.path)?;
@@ -219,7 +219,7 @@ impl Instances {
         remove_all(&old)
     }
 
-    /// Removes what an interrupted removal or launch of this id has left behind.
+    /// Deletes the leftovers of an interrupted removal or launch of this instance.
     pub fn sweep(&self, id: &str) -> Result<(), ProviderError> {
         remove_all(&self.path.join(format!(".{id}.old")))?;
         remove_all(&self.path.join(format!(".{id}.new")))

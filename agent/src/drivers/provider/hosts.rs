@@ -14,7 +14,7 @@ use std::{
 };
 
 const KIND: &str = "hosts";
-/// If the machine runs, its node answers within this time.
+/// How long to wait for a node to accept a connection. After this time, its machine counts as stopped.
 const PROBE_MAX: Duration = Duration::from_millis(500);
 
 /// The listed machines, by ordinal.

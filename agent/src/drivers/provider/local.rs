@@ -35,7 +35,7 @@ use std::{
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A working daemon sends its first bytes on a new connection within this time, even on a busy machine.
+/// How long to wait for a daemon's first bytes on a new connection. This is enough for a working daemon, even on a busy machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
 /// How many addresses share their first three octets.
 const PER_NET: u32 = 250;
@@ -64,7 +64,7 @@ impl LocalProvider {
     /// `root` is the project's `.disco` folder. New instances get a copy of `program`, a `discod`.
     pub fn new(root: PathBuf, cluster: ClusterId, cluster_name: String, program: PathBuf) -> LocalProvider {
         // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an instance's configuration gives the root as
-        // `../..` from the instance's folder. Without this, the path would grow each time one instance starts another.
+        // `../..` from the instance's folder. Otherwise the path would grow each time one instance starts another.
         let root = std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
         LocalProvider { instances: Instances::in_project(&root), root, cluster, cluster_name, program }
     }
@@ -260,7 +260,7 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     let mut starter = probe::spawn_new(&mut command)?;
     let (go, said) = (starter.stdin.take(), starter.stdout.take());
     let mut line = String::new();
-    // The child keeps this pipe open for a moment, so read one line, not to the end. A pid is short.
+    // The child keeps this pipe open for a moment, so read one line instead of waiting for EOF. The limit of 32 bytes is enough for a pid.
     let read = BufReader::new(said.expect("the stream is a pipe").take(32)).read_line(&mut line);
     let status = starter.wait()?;
     read?;

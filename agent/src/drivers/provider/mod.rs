@@ -1,7 +1,7 @@
 //! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), or machines that exist already (`hosts`).
 //!
-//! Every provider follows these rules, so that the leader can repeat a call without carrying it out twice. Each launch has a unique id,
-//! called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
+//! Every provider follows these rules, so that the leader can repeat a call without its effect happening twice. Each launch has a unique
+//! id, called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
 //! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
 //! [`Capabilities`] says what a provider cannot do at all.
 
@@ -39,7 +39,7 @@ pub trait Provider: Send + Sync {
     /// Creates and starts an instance, once per operation. A repeated call continues where the last one stopped, or has nothing left to do.
     ///
     /// # Errors
-    /// The operation was terminated, another launch has this ordinal, or the provider fails.
+    /// The operation's instance was terminated, another launch has this ordinal, or the provider fails.
     fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError>;
 
     /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for a while.
@@ -77,7 +77,7 @@ pub trait Provider: Send + Sync {
     /// There is no such address or instance, or the provider cannot move addresses.
     fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
 
-    /// Finds outside changes to the resources named in the launch `parameters`. Empty if there are none.
+    /// Lists the changes that were made outside of Disco to the resources that the launch `parameters` name.
     ///
     /// # Errors
     /// The provider does not answer.
@@ -122,7 +122,7 @@ pub struct Drift {
     pub detail: String,
 }
 
-/// The operation of the first instance. It differs from every other operation, because no log entry has index 0.
+/// The operation (launch id) of the first instance. It differs from every other operation, because no log entry has index 0.
 pub fn first_operation(cluster: ClusterId) -> OperationId {
     OperationId { cluster, epoch: 0, index: 0 }
 }
@@ -192,7 +192,7 @@ impl ProviderError {
         }
     }
 
-    /// Whether repeating the same call cannot help.
+    /// Whether the error is permanent, so that repeating the same call is pointless.
     pub fn is_final(&self) -> bool {
         matches!(
             self,

@@ -2,7 +2,7 @@
 //!
 //! `disco` uses these scripts over SSH, and the startup script (user data) of a launched cloud machine contains them. The installer puts
 //! the program at [`PROGRAM_NEW`] and the configuration at [`CONFIG_NEW`] (owned by root, mode 0600), and runs [`setup`] as root. That
-//! script checks what is done already, so it may be interrupted anywhere and run again.
+//! script checks which steps are already done, so it is safe to interrupt it anywhere and run it again.
 //!
 //! **Root never works below [`DATA_DIR`].** That folder belongs to the user that runs the daemon. This user can
 //! put links there, and root would follow them, for example into /etc. Work in that folder is done as this user, with
@@ -31,11 +31,11 @@ pub const RUNNER_PROGRAMS: &str = "/usr/local/lib/disco";
 /// The folder in which a new program for the runner is placed before the runner switches to it.
 pub const RUNNER_NEW: &str = "/usr/local/lib/disco/new";
 
-/// A prefix for commands in root's shell. It runs the command as the node's user (setpriv(1), util-linux).
+/// A prefix for commands in root's shell. It makes the command run as the node's user (setpriv(1), util-linux).
 pub const AS_NODE: &str = "setpriv --reuid=disco --regid=disco --init-groups";
 
 /// Stores a program for machines of another architecture. This is a script for `sh -c`. Run it with the prefix [`AS_NODE`], with the
-/// program's SHA-256 as `$1` and the program on stdin. It contains no single quotes, so it can be placed between them.
+/// program's SHA-256 as `$1` and the program on stdin. The script contains no single quotes, so it can be wrapped in single quotes.
 pub const KEEP_PROGRAM: &str = r#"set -eu
 umask 077
 cd /var/lib/disco
@@ -100,9 +100,9 @@ WantedBy=multi-user.target
 /// `/etc/systemd/system/disco-runner.service`.
 ///
 /// Tasks inherit the settings of this unit. So it has no settings that restrict processes, like `ProtectSystem` or `NoNewPrivileges`. When
-/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that keep the services' Unix users
-/// from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails, for
-/// example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
+/// systemd restarts the runner, the tasks keep running (`KillMode`). `ExecStartPre` adds routing rules that prevent the services' Unix
+/// users from reaching the cloud's metadata service, which hands out the machine's credentials. The unit starts even if this line fails,
+/// for example because the program `ip` is missing. Outside a cloud, such a failure does no harm. The rules are marked `protocol kernel`,
 /// because systemd-networkd deletes foreign rules unless they have this mark.
 pub const RUNNER_UNIT_TEXT: &str = "\
 [Unit]
@@ -229,7 +229,7 @@ mv -f .old before/discod
 "#;
 
 /// A script for root that removes the node with its tasks, its data, the units and the Unix user `disco`. If that user's home folder is not
-/// ours, Disco did not create it, so the script leaves the user and its processes alone.
+/// ours, Disco did not create the user, so the script leaves the user and its processes alone.
 pub const REMOVAL: &str = r#"PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 systemctl disable disco.service >/dev/null 2>&1
 systemctl stop disco.service >/dev/null 2>&1
@@ -330,7 +330,7 @@ impl NodeConfig<'_> {
 }
 
 /// Changes a node's configuration after its machine's address has changed. `seeds` says where to look for the other managers if they have
-/// moved too. If it is empty, the node keeps its seeds.
+/// moved too. If `seeds` is empty, the node keeps its current seeds.
 ///
 /// # Errors
 /// `text` is not TOML.

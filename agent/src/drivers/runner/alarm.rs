@@ -1,7 +1,7 @@
 //! Tells the runner that its mover has been busy with the disk for too long.
 //!
-//! The runner and the mover share this timer. The mover starts it before each disk access and stops it afterwards. If the disk does not
-//! answer in time, the timer expires and wakes the runner. As long as the disk answers in time, the runner is not woken at all.
+//! The runner and the mover share this timer. The mover starts the timer before each disk access and stops it afterwards. If the disk does
+//! not answer in time, the timer expires and wakes the runner. As long as the disk answers in time, the runner is not woken at all.
 
 use rustix::time::{Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime};
 use std::{
@@ -49,7 +49,7 @@ impl Alarm {
         Ok(timerfd_settime(&self.0, TimerfdTimerFlags::empty(), &Itimerspec { it_interval: never, it_value: at })?)
     }
 
-    /// Makes the descriptor unreadable again after the alarm has gone off.
+    /// Clears an alarm that has gone off, so that the descriptor no longer polls as readable.
     pub fn acknowledge(&self) {
         // `WouldBlock`: the mover has stopped the alarm meanwhile.
         let _ = rustix::io::read(&self.0, &mut [0; 8]);

@@ -45,7 +45,7 @@ impl Building {
     }
 }
 
-/// A program whose process waits until its links are open.
+/// A program whose process is held back until the task's links are open.
 pub struct HeldProgram {
     pub child: HeldChild,
     pub path: PathBuf,

@@ -20,7 +20,7 @@ use std::{
 
 /// The leaf group for the processes of this program.
 pub(super) const OWN_LEAF: &str = "disco-daemon";
-/// A group has this in its name if it is for a program that runs in a task's environment (`disco exec`).
+/// Part of the name of every group for a `disco exec` program, which runs in a task's environment.
 pub(super) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;
@@ -116,7 +116,7 @@ impl Cgroups {
     pub fn remove(&self, leaf: &Path) -> io::Result<()> {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         remove(leaf)?;
-        // The kernel refuses this while the node's group contains another task's group, which is what we want.
+        // Ignore an error: the kernel refuses this while the node's group contains another task's group, and then the group must stay.
         let _ = fs::remove_dir(&self.tasks);
         Ok(())
     }
@@ -155,14 +155,14 @@ pub fn remove(leaf: &Path) -> io::Result<()> {
         remove_inside(leaf, LEVELS_MAX);
         match fs::remove_dir(leaf) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            // The group counts a killed process until the kernel has switched away from it for the last time.
+            // A killed process still counts as a member of the group until the kernel has switched away from it for the last time.
             Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => thread::sleep(SETTLES_IN),
             removed => return removed,
         }
     }
 }
 
-/// Removes a node's task groups in which nothing runs, and the node's group itself if nothing is left in it.
+/// Removes those task groups of a node that contain no process. Then removes the node's group itself if it is empty.
 pub fn remove_empty(node: &Path) {
     // The runner that started these programs (`disco exec`) is gone, so kill them. Only tasks survive their runner.
     let of_exec = |leaf: &PathBuf| leaf.file_name().is_some_and(|name| name.to_string_lossy().contains(EXEC));
@@ -173,8 +173,8 @@ pub fn remove_empty(node: &Path) {
     let _ = fs::remove_dir(node);
 }
 
-/// Removes a group with all groups inside it, but only if none of them contains a process. So the empty groups that a running task has
-/// created inside its group are kept.
+/// Removes a group with all groups inside it, but only if none of them contains a process. A running task therefore keeps even the empty
+/// groups that it has created inside its own group.
 fn remove_if_empty(leaf: &Path) {
     if members(leaf).is_empty() {
         remove_inside(leaf, LEVELS_MAX);
@@ -299,8 +299,8 @@ pub fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { OutOfMemory::Machine })
 }
 
-/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it starts the process in its group,
-/// which is faster.
+/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it is faster, because it starts the
+/// process directly in its group.
 ///
 /// # Errors
 /// The group or the process does not exist, or this process may not move it there.
@@ -358,7 +358,7 @@ mod tests {
         assert_eq!(members(&node.join("3")), [7, 8]);
         assert_eq!(members(&node.join("1")), [0; 0]);
         remove_empty(&node);
-        assert!(node.join("3/c").exists(), "a task that runs keeps its groups");
+        assert!(node.join("3/c").exists(), "a running task must keep its groups");
         assert!(!node.join("1").exists() && !node.join("2").exists());
         fs::remove_file(node.join("3/a/b/cgroup.procs")).expect("the disk works");
         remove(&node.join("3")).expect("nothing runs in it");

@@ -70,8 +70,8 @@ impl Checks {
         self.plan.limits
     }
 
-    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. They repeat whether a check has passed,
-    /// because that result may have been lost with the previous connection.
+    /// Returns the events that a newly connected daemon needs in addition to `TaskEvent::Up`. If a check has passed, that result is sent
+    /// again, because it may have been lost with the previous connection.
     pub fn summary(&self) -> impl Iterator<Item = TaskEvent> {
         let passed = self.passed.then_some(TaskEvent::Checked { failure: None });
         passed.into_iter().chain(self.secrets.is_none().then_some(TaskEvent::LacksSecrets))
@@ -93,7 +93,7 @@ impl Checks {
     }
 }
 
-/// Reports every failed check. Reports a passed check only if it is the first since a failure or since the task started.
+/// Reports every failed check. Reports a passed check only if it is the first success since a failure or since the task started.
 async fn keep_checking(
     plan: HealthPlan,
     (task, pid): (TaskNumber, Option<u32>),

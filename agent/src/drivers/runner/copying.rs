@@ -31,8 +31,8 @@ pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
-/// The child's memory limit. The child itself needs a tenth of it, unless a folder has very many files. The limit also covers the child's
-/// page cache, so that a large copy does not push the services' cached files out of memory.
+/// The child's memory limit. The child itself needs only a tenth of this, unless a folder has very many files. The limit also covers the
+/// child's page cache, so that a large copy does not push the services' cached files out of memory.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
 /// Lets a child process serve the connection `files`. The child either copies the volume, or restores it from a copy. Returns the child's
@@ -53,8 +53,8 @@ pub(super) async fn copy(
     let group = make_group(messages).await;
     let arguments = [path].into_iter().chain(group.as_ref().map(|(_, leaf)| leaf.into()));
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
-    // Whether this child has paused the services. The note alone does not show that, because it may belong to another child that holds the
-    // volume's lock.
+    // Whether this child has paused the services. The note alone does not show that, because the note may belong to another child that
+    // holds the volume's lock.
     let mut has_paused = false;
     let attend = async {
         // The other end closes when the child ends. Then `work` returns.
@@ -79,8 +79,8 @@ pub(super) async fn copy(
     ended
 }
 
-/// A control group for the child, if this node may make one. The group's name contains `cgroup::EXEC`, so the next runner kills the child
-/// if this runner leaves it behind.
+/// A control group for the child, if this node may make one. The group's name contains `cgroup::EXEC`, so if this runner leaves the child
+/// behind, the next runner kills it.
 async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>, PathBuf)> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let (answer, cgroups) = async_channel::bounded(1);

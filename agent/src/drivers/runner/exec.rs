@@ -1,4 +1,5 @@
-//! Runs a program beside a running task: as its user, in its folder, with its environment. This is for `disco exec` and for health checks.
+//! Runs a program beside a running task: with the task's user, working directory and environment. This is for `disco exec` and for health
+//! checks.
 //!
 //! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
 //! When the connection to the daemon closes, the runner kills the program.
@@ -50,8 +51,7 @@ const PIECE: usize = 16 * 1024;
 const PIPE_BYTES: usize = 64 * 1024;
 /// How many output messages may be queued.
 const AHEAD: usize = 4;
-/// How long to wait for more output after the program has ended. After that, only processes that the program has started can still have its
-/// output open.
+/// How long to wait for more output after the program has ended. After that, only the program's descendants can still have its output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(200);
 /// How often to check whether the connection is still open.
 const HANG_UP_LOOK: Duration = Duration::from_secs(1);
@@ -105,7 +105,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Kills the processes that the program has left running, and reaps the program. Only the first call does this. The work continues even
+    /// Kills any processes that the program left behind, and reaps the program. Only the first call does this. The work continues even
     /// if the caller drops the future.
     fn finish(&self) -> impl Future<Output = Exit> + Send + 'static {
         let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
@@ -132,7 +132,7 @@ impl Drop for Running {
     }
 }
 
-/// Starts a program without waiting for its end. This function blocks the calling thread.
+/// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
 pub(super) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, String> {
     let task = &beside.task;
     // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
@@ -272,7 +272,7 @@ impl Running {
         let read = async {
             while let Some(message) = wire::receive::<ExecInput>(&mut &*stream).await? {
                 match (message, &mut input) {
-                    // A program may close its input before it has read all of it. So a write error is not a failure.
+                    // Ignore a write error, because a program may close its input without reading everything.
                     (ExecInput::Data(data), Some(open)) => drop(open.write_all(&data).await),
                     (ExecInput::Resize(size), Some(open)) => resize(open.get_ref(), size)?,
                     (ExecInput::End, _) => input = None,
@@ -337,8 +337,8 @@ impl Running {
     }
 }
 
-/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection while the
-/// program does not read its input, and so would not notice the close.
+/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection whenever
+/// the program is not reading its input. `relay` would then not notice that the connection has closed.
 async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     while !syscall::is_hung_up(stream)? {
         async_io::Timer::after(HANG_UP_LOOK).await;
@@ -356,8 +356,8 @@ async fn copy(
 ) {
     let mut piece = vec![0; piece];
     let mut after_end = 0;
-    // After the program's end, read at most as much as a pipe holds: this includes all output of the program itself. Processes that it has
-    // left running may write for ever.
+    // After the program's end, read at most as much as a pipe holds: this includes all output of the program itself. The limit is needed
+    // because processes that the program left behind may write for ever.
     while after_end < PIPE_BYTES {
         // A terminal reports an error when its last process has closed it.
         let read = async { from.read(&mut piece).await.unwrap_or(0) };

@@ -37,7 +37,7 @@ pub fn start(program: &Path, folder: &Path) -> io::Result<()> {
     if status.success() { Ok(()) } else { Err(io::Error::other(format!("`discod ingress` ended with {status}"))) }
 }
 
-/// Replaces the file `LIFE`. An earlier ingress process may have the old file open, and ends when that file is deleted.
+/// Replaces the file `LIFE`. If an earlier ingress process has the old file open, deleting that file makes the process exit.
 fn make_life(folder: &Path) -> io::Result<File> {
     let path = folder.join(LIFE);
     remove(&path)?;

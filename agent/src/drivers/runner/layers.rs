@@ -30,18 +30,19 @@ use std::{
 
 /// The name of the layers' folder in the runner's folder.
 pub const FOLDER: &str = "layers";
-/// Extension of the folder of an incomplete layer. The process that fills such a folder has locked it.
+/// Extension of the folder of an incomplete layer. The process that fills such a folder holds a lock on it.
 pub const NEW: &str = "new";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
-/// Extension of the marker files (notes) for layers that may not be synced to the disk yet. Such a note is named `HEX.<boot id>.unsynced`.
+/// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such a note is named
+/// `HEX.<boot id>.unsynced`.
 const UNSYNCED: &str = "unsynced";
 
 /// Extension of notes about layers for which the disk had too little room.
 const TOO_LITTLE: &str = "too-little";
 
-/// A note that the disk was too full for a layer, with the free space at that time. The note prevents useless retries. The daemon keeps
-/// asking for an image that a task needs, and without the note, each attempt would fill the disk again.
+/// A note that the disk was too full for a layer. It records the free space at that time. The note prevents useless retries. The daemon
+/// keeps asking for an image that a task needs, and without the note, each attempt would fill the disk again.
 pub struct TooLittle(PathBuf);
 
 impl TooLittle {
@@ -68,8 +69,8 @@ impl TooLittle {
     }
 }
 
-/// A note that a layer may not be on the disk yet. All its information is in the file name, because a power cut may lose the content of a
-/// new file, whereas file systems keep changes to names in order.
+/// A note that a layer might not be synced to the disk yet. All its information is in the file name, because a power cut may lose the
+/// content of a new file, whereas file systems keep changes to names in order.
 #[derive(Debug)]
 pub struct Unsynced(PathBuf);
 
@@ -117,7 +118,7 @@ pub fn path(folder: &Path, digest: &Digest) -> PathBuf {
     folder.join(digest.hex())
 }
 
-/// Returns the layers that are not here.
+/// Returns those layers in `wanted` that are not unpacked in `folder`.
 pub fn missing(folder: &Path, wanted: &[Digest]) -> Vec<Digest> {
     wanted.iter().filter(|digest| !path(folder, digest).exists()).copied().collect()
 }
@@ -146,7 +147,7 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Deletes a layer. Renames it first, so that a layer with its final name is always complete.
+/// Deletes a layer. Renames it first, so that a half-deleted layer never remains under the final name.
 fn remove(path: &Path) -> io::Result<()> {
     let old = path.with_extension(OLD);
     if old != path {

@@ -76,8 +76,8 @@ impl NodeLease {
         if Lease::of(spec).is_some_and(|lease| self.left(lease).is_zero()) { Err(LAPSED.into()) } else { Ok(()) }
     }
 
-    /// Kills the task when its lease is over. The future never ends. The callback `stop` asks the task's watcher to kill the task, and
-    /// receives the reason.
+    /// Kills the task when its lease expires. The returned future never completes. The callback `stop` asks the task's watcher to kill the
+    /// task, and receives the reason.
     pub(super) fn enforce<F: Fn(String)>(self: &Arc<Self>, task: &TaskFile, stop: F) -> impl Future<Output = ()> + use<F> {
         let leased = Lease::of(&task.order.spec).map(|lease| (lease, self.clone(), task.process()));
         async move {

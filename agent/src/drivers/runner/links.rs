@@ -32,7 +32,7 @@ use std::{
     time::Duration,
 };
 
-/// How many connections to a port may be queued for `discod links` to accept.
+/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts them.
 const WAITING_MAX: i32 = 512;
 /// How long a task may take to accept a connection from `disco forward`.
 const ACCEPTED: Duration = Duration::from_secs(3);
@@ -82,7 +82,7 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
 async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
-    // Skip tasks that have ended, which the supervisor may still list. The records of such tasks have no network any more, so they would
+    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
     // seem to use the node's network.
     tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }

@@ -1,5 +1,5 @@
 //! Finds out on which ports a container listens, so that links accept connections only for those ports (`container/link_rules.rs`).
-//! Also finds out whether a task still has callers.
+//! Also finds out whether a task still has open client connections.
 
 use super::{container::link_rules, record::TaskFile};
 use crate::{
@@ -14,12 +14,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The limits of the polling interval. The interval is a tenth of the time since the ports last changed. So the port of a slowly starting
-/// program is noticed with little delay, and polling costs little for a program that runs for days.
+/// The limits of the polling interval. The interval is a tenth of the time since the ports last changed. This way, the port of a
+/// slow-starting program is noticed quickly, and polling costs little for a program that runs for days.
 const LOOK_MIN: Duration = Duration::from_millis(100);
 const LOOK_MAX: Duration = Duration::from_secs(5);
-/// Each change becomes an entry in the cluster's log. So after this many changes, the runner polls only every `LOOK_MAX`, because the
-/// program may open and close ports all the time.
+/// Each change becomes an entry in the cluster's log. A program may open and close ports all the time, so after this many changes, the
+/// runner polls only every `LOOK_MAX`.
 const QUICK_CHANGES: u32 = 50;
 
 /// Reports the ports of a container's network whenever they change, until the container has ended. `pid`: one of its processes.
@@ -68,7 +68,7 @@ pub fn has_callers(task: &TaskFile) -> io::Result<bool> {
     Ok(tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)).any(is_call))
 }
 
-/// A line of /proc/net/tcp (proc_pid_net(5)): a number, the local address, the other address, and the state. Returns the local address,
+/// A line of /proc/net/tcp (proc_pid_net(5)): a number, the local address, the remote address, and the state. Returns the local address,
 /// its port, and the state.
 fn socket(line: &str) -> Option<(&str, u16, &str)> {
     let mut fields = line.split_whitespace();

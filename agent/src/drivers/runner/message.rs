@@ -43,7 +43,8 @@ pub enum Message {
     Renew(Wish),
     /// Sent some seconds after `Renew`.
     RenewalLate,
-    /// The build of a container has ended: its program runs now, or `built` says why it does not. `call`: the daemon's call to start it.
+    /// The build of a container has ended. Either its program is now running, or `built` says why not. `call`: the id of the daemon's call
+    /// that started the container.
     Built {
         number: TaskNumber,
         call: u64,
@@ -53,7 +54,7 @@ pub enum Message {
     Running {
         answer: Sender<Vec<TaskFile>>,
     },
-    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of them
+    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of the tasks
     /// were paused.
     Hold {
         volume: u64,
@@ -67,7 +68,7 @@ pub enum Message {
         task: TaskNumber,
         answer: Sender<Result<Beside, String>>,
     },
-    /// This task of `disco run` must end: its program has ended. If `if_unused` is set, the task must end only if no program was ever
+    /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the task must end only if no program was ever
     /// requested in it.
     Unneeded {
         task: TaskNumber,

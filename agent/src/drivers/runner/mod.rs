@@ -1,11 +1,11 @@
 //! The runner: one small process per node that starts, stops and reaps all tasks, and moves their output to their logs.
 //!
-//! The runner continues while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes, and
-//! their output still reaches their logs. The runner itself connects only to its tasks, to check their health. The daemon connects to the
-//! runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does everything that may have to
-//! wait for a disk.
+//! The runner keeps running while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes,
+//! and their output still reaches their logs. The only connections that the runner itself opens are to its tasks, to check their health.
+//! The daemon connects to the runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does
+//! everything that may have to wait for a disk.
 //!
-//! `daemon::runner` has the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
+//! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
 
 mod alarm;
 mod building;
@@ -101,7 +101,8 @@ pub struct Setting {
 /// Who has started the runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Starter {
-    /// The daemon of this node started the runner, which then has the same rights as the daemon. The runner ends when it has nothing to do.
+    /// The daemon of this node started the runner, so the runner has the same rights as the daemon. The runner ends when it has nothing to
+    /// do.
     Daemon(NodeId),
     /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and `socket` is the path at which the daemon
     /// connects to the runner.
@@ -153,7 +154,7 @@ impl Prepared {
         }
         if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
             fs::create_dir_all(folder)?;
-            // Set the mode in a separate step, because the process's umask changes the mode that mkdir(2) gets.
+            // Set the mode in a separate step, because mkdir(2) applies the process's umask.
             fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }
         let listener = UnixListener::bind(SocketPath::of(&path)?.as_path())?;
@@ -251,7 +252,7 @@ async fn accept(listener: &Async<UnixListener>, daemon: u32, layers: Arc<Path>, 
         connection += 1;
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
-            // For example, no file descriptor is free. The runner must not end because of such an error: the tasks need it.
+            // This can happen if no file descriptor is free. Such an error must not end the runner, because the tasks depend on it.
             Err(error) => {
                 log::warn!("cannot accept a connection from the daemon: {error}");
                 async_io::Timer::after(ACCEPT_AGAIN).await;
@@ -270,7 +271,7 @@ fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
     rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
 }
 
-/// The first request of a connection says what it is for.
+/// Serves one connection. The first request determines what the connection is used for.
 async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: Arc<Path>, spawner: Spawner, messages: Sender<Message>) {
     let stream = Arc::new(stream);
     let served = match wire::receive::<Request>(&mut &*stream).await {
@@ -399,6 +400,6 @@ async fn write(stream: Arc<Async<UnixStream>>, replies: Receiver<Reply>) {
             break;
         }
     }
-    // This fails if the connection is closed already, and then there is nothing to do.
+    // This fails if the connection is already closed, in which case there is nothing to do.
     let _ = stream.get_ref().shutdown(Shutdown::Both);
 }

@@ -4,7 +4,7 @@
 //! logs, so it continues to work meanwhile. The mover has the rights of the daemon's user, who owns the logs.
 //!
 //! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log. The hold is an in-memory file that the
-//! runner keeps open, so it survives the mover. It also records the offset in the log at which its content belongs. If the mover is killed,
+//! runner keeps open, so it survives the mover. The hold also records the log offset at which its content belongs. If the mover is killed,
 //! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
 
 use super::{
@@ -29,10 +29,10 @@ use std::{
 
 /// How many bytes the mover takes out of a pipe at once: the capacity of a pipe.
 const PIECE: usize = 64 * 1024;
-/// After a pass that moved fewer bytes than this, the mover waits for a moment. So one pass handles many small writes together.
+/// After a pass that moved fewer bytes than this, the mover waits for a moment. This lets the next pass handle many small writes together.
 const FEW: usize = 16 * 1024;
 const REST: Duration = Duration::from_millis(1);
-/// The delay between receiving new output and recording the time and the log's new length.
+/// How long after new output arrives the mover records the time and the log's new length.
 const LOOK_AFTER: Duration = Duration::from_millis(200);
 
 /// The hidden command `discod __mover`. Descriptor 3 is the socket to the runner.
@@ -54,7 +54,7 @@ struct Mover {
     alarm: Alarm,
     logs: PathBuf,
     sources: Vec<Source>,
-    /// When to release the memory pages that hold recently executed code. `None`: this is done already.
+    /// When to release the memory pages that hold recently executed code. `None`: they have already been released.
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
     waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
@@ -63,7 +63,7 @@ struct Mover {
     _lock: File,
 }
 
-/// Whether the runner still runs. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
+/// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
 type Alive = bool;
 
 impl Mover {
@@ -195,7 +195,7 @@ impl Mover {
         Some((first + LOOK_AFTER).saturating_duration_since(Instant::now()))
     }
 
-    /// Records the length of logs that have grown, and shortens those that are too long.
+    /// Records the length of logs that have grown, and shortens logs that are too long.
     fn look(&mut self) -> io::Result<Alive> {
         let due = |source: &Source| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
         if !self.sources.iter().any(due) {
@@ -260,7 +260,7 @@ impl Hold {
         Ok(piece)
     }
 
-    /// What an earlier mover took out of this pipe, and its place in the log.
+    /// Returns the output that an earlier mover took out of this pipe, together with its offset in the log.
     fn content_of(&self, number: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let bytes = (self.0.metadata()?.len() as usize).saturating_sub(Self::HEADER);
         if bytes == 0 {
@@ -286,7 +286,7 @@ struct Source {
     /// `None`: the file could not be opened. The mover tries again at each new output.
     file: Option<File>,
     length: u64,
-    /// The log has grown since this time, and its length was not recorded yet.
+    /// When the log first grew after its length was last recorded. `None`: it has not grown since.
     grown: Option<Instant>,
     /// Output that is missing from the log, and has not been noted there yet.
     lost: Lost,

@@ -1,8 +1,8 @@
 //! Keeps the mover running, and discards output while the disk hangs.
 //!
-//! The runner keeps every pipe's reading end open, so a pipe's content survives its mover. If the mover waits too long for the disk, the
-//! runner itself reads the pipes that are getting full, discards the output and counts the bytes. Otherwise a service would block when it
-//! writes to its full pipe. When the disk works again, the mover writes into the log how much is missing.
+//! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the mover dies. If the mover waits too long for the
+//! disk, the runner itself reads from any pipe that is getting full, discards the output and counts the bytes. Otherwise a service would
+//! block when it writes to its full pipe. When the disk works again, the mover notes in the log how much output is missing.
 
 use super::{
     alarm::{Alarm, PATIENCE},
@@ -37,7 +37,7 @@ use std::{
     time::Duration,
 };
 
-/// How often to look for pipes that are getting full, while the disk hangs.
+/// While the disk hangs, the runner looks for nearly full pipes at this interval.
 const DISCARD_EVERY: Duration = Duration::from_millis(20);
 /// How many times to ask systemd to create the scope (a systemd unit with the control group for all tasks). systemd briefly refuses while
 /// it is still removing an earlier scope of the same name.
@@ -45,7 +45,7 @@ const SCOPE_TRIES: u32 = 5;
 const SCOPE_AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether the scope exists.
 const SCOPE_LOOK: Duration = Duration::from_millis(10);
-/// The wait before a new mover starts after one has failed.
+/// How long to wait before restarting a mover that has failed.
 const RESTART_AFTER: Duration = Duration::from_millis(100);
 /// The wait doubles each time a mover fails before it is ready, but at most this many times.
 const FAILURES_MAX: u32 = 6;
@@ -93,7 +93,7 @@ struct Pipe {
 pub struct Moving(Receiver<()>);
 
 impl Moving {
-    /// Waits until all output is in the log, but at most this long, because the disk may hang.
+    /// Waits until all output is in the log, but no longer than `at_most`, because the disk may hang.
     pub async fn ended(self, at_most: Duration) {
         let over = async {
             let _ = self.0.recv().await;
@@ -106,7 +106,7 @@ impl Moving {
 }
 
 impl Output {
-    /// Also returns the future that does the work.
+    /// Creates an `Output`, and the future that does its work.
     pub fn new(
         logs: PathBuf,
         users: &Users,
@@ -162,7 +162,7 @@ impl Output {
     }
 
     /// The reading ends of all pipes, and the mover's socket. A pipe's content survives as long as one of its ends is open, and the mover
-    /// works as long as its socket is open. The kernel closes these copies at execve(2).
+    /// works as long as its socket is open. The returned descriptors are duplicates, which the kernel closes at execve(2).
     pub fn descriptors(&self) -> Vec<OwnedFd> {
         let pipes = self.pipes();
         let mover = pipes.mover.iter().map(|mover| mover.as_fd());
@@ -205,7 +205,7 @@ impl Output {
                     // The mover ends when its socket is closed, so drop both references to the socket.
                     self.pipes().mover = None;
                     drop(mover);
-                    // Reap the mover on a helper thread, because a process that waits for the disk does not end before the disk answers.
+                    // Reap the mover on a helper thread, because a process that waits for the disk cannot exit until the disk responds.
                     drop(helpers::unblock(move || reap(child)));
                     why
                 }

@@ -39,7 +39,7 @@ pub enum ToMover {
         #[n(1)]
         log: String,
     },
-    /// Output that the runner discarded while the mover could not write.
+    /// How much output the runner discarded while the mover could not write.
     #[n(2)]
     Lost {
         #[n(0)]

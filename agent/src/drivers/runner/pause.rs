@@ -1,6 +1,6 @@
 //! Pauses and resumes a task's processes.
 //!
-//! The freezer of the task's cgroup stops all its processes, and they cannot detect this. Without a cgroup, the task's process group gets
+//! The cgroup freezer stops all of the task's processes in a way that they cannot detect. Without a cgroup, the task's process group gets
 //! SIGSTOP, which reaches only the processes that did not leave that group. To resume, we undo both: thaw the cgroup and send SIGCONT.
 //!
 //! According to the kernel's Documentation/admin-guide/cgroup-v2.rst, `cgroup.freeze` accepts 1 and 0, and a frozen group can still be
@@ -33,9 +33,9 @@ pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
     }
 }
 
-/// Call this after [`pause`] when a task is paused for a backup of a volume. It also pauses or resumes the programs that `disco exec` and
-/// `disco run` started in the task, which have their own cgroups next to the task's. When pausing, it waits until all processes have
-/// stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
+/// Call this after [`pause`] when a task is paused for a volume backup. It also pauses or resumes the programs that `disco exec` and
+/// `disco run` started in the task. These programs have their own cgroups next to the task's. When pausing, it waits until all processes
+/// have stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
 pub fn for_copy(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
     let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();

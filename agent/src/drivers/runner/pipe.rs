@@ -3,7 +3,7 @@
 //! It is a named pipe, and the task has it open for reading and writing. So the pipe always has a reader, even while no mover runs. The
 //! task therefore never gets SIGPIPE, and can always reopen `/dev/stderr`. The pipe's mode lets all users write to it, because a program
 //! may switch to another user and then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because
-//! they may not enter its folder.
+//! they have no access to its folder.
 //!
 //! A task may also read from its pipe. So the mover may find less output than the task has written.
 
@@ -85,8 +85,8 @@ pub fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> 
     }
 }
 
-/// Whether a task that writes to the pipe will soon have to wait. Asks the kernel for the pipe's capacity, which is smaller if the user has
-/// very many pipes.
+/// Whether the pipe is more than half full, so that a task writing to it may soon block. Asks the kernel for the pipe's capacity, which is
+/// smaller if the user has very many pipes.
 pub fn is_half_full(pipe: impl AsFd) -> bool {
     let content = rustix::io::ioctl_fionread(&pipe).unwrap_or(0);
     content > rustix::pipe::fcntl_getpipe_size(&pipe).map_or(0, |size| size as u64 / 2)

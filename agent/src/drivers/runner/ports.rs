@@ -60,8 +60,8 @@ pub fn assign(
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
                 Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(format!("port {public} is in use on this node")),
-                // Ignore other errors. For example, the runner may lack the permission to bind this port while the task's program has it.
-                // If the program cannot bind the port either, the program reports the error.
+                // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
+                // allowed to. If the program cannot bind the port either, the program reports the error.
                 Err(_) => {}
                 Ok(bound) => sockets.push(bound),
             }
@@ -90,8 +90,8 @@ pub fn assign(
     Ok(ports)
 }
 
-/// Binds a public port, and retries for a moment if it is in use. While the service has no task on this node, the process `discod links`
-/// listens on the port, and it may not have closed the port yet.
+/// Binds a public port, and retries for a moment if it is in use. The process `discod links` listens on the port as long as the service has
+/// no task on this node, and might not have closed it yet.
 fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     let end = Instant::now() + PUBLIC_WITHIN;
     loop {

@@ -123,7 +123,7 @@ fn open(beside: &Beside, port: u16) -> io::Result<(OwnedFd, SocketAddr)> {
         socket(Ipv4Addr::LOCALHOST.into())
     };
     let made = thread::scope(|scope| scope.spawn(inside).join());
-    let made = made.unwrap_or_else(|_| Err(io::Error::other("a thread has ended")))?;
+    let made = made.unwrap_or_else(|_| Err(io::Error::other("the thread that creates the socket panicked")))?;
     Ok((made, (Ipv4Addr::LOCALHOST, port).into()))
 }
 

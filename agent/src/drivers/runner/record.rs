@@ -1,8 +1,8 @@
 //! The files that the runner keeps for each task. `<number>/task` is the task's record. `<number>/out` is the pipe to which the task writes
 //! its output. `<number>/healthy` exists once a health check has passed.
 //!
-//! The runner writes the record before the program runs, and again when the task has ended. So after a crash, the records name every task
-//! that may still run.
+//! The runner writes the record before the program runs, and again when the task has ended. So after a crash, there is a record for every
+//! task that might still be running.
 
 use super::layers;
 use crate::{
@@ -57,7 +57,7 @@ pub struct TaskFile {
     /// The task's own cgroup, if it has one.
     #[n(7)]
     pub cgroup: Option<String>,
-    /// How the task ended. `None` as long as one of its processes runs.
+    /// How the task ended. `None` as long as any of its processes is running.
     #[n(8)]
     pub exit: Option<Exit>,
     /// The id of the call that started the task. If the daemon repeats the call, the runner recognizes the id and starts no second process.
@@ -111,7 +111,7 @@ impl TaskFile {
         ProcessRecord { pid: self.pid, started: self.started, boot: self.boot.clone() }
     }
 
-    /// What the runner reports about the task once it has ended.
+    /// The event that the runner reports once the task has ended.
     pub fn end(&self) -> TaskEvent {
         let exit = self.exit.unwrap_or(Exit::Unknown);
         match &self.failure {
@@ -174,9 +174,9 @@ impl Tasks {
         }
     }
 
-    /// Writes a task's record. This function syncs the record's content to the disk, but not the directory entries that lead to it.
-    /// Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because only a
-    /// power cut can lose the entries, and a power cut also ends the task.
+    /// Writes a task's record. This function syncs the record's content to the disk, but not the two directory entries that lead to the
+    /// file. Skipping those two syncs saves time, because waiting for the disk is the slowest part of starting a task. It is safe, because
+    /// only a power cut can lose the entries, and a power cut also ends the task.
     pub fn write(&self, task: &TaskFile) -> io::Result<()> {
         process::replace(&self.folder(task.number()).join("task"), &codec::encode(task), 0o600)
     }
@@ -210,7 +210,7 @@ impl Tasks {
                     found.odd.push(self.set_aside(number, "belongs to another node"))
                 }
                 Ok(Some(task)) => found.tasks.push(task),
-                // The start was interrupted before anything ran.
+                // There is no record, so the task's start was interrupted before anything ran.
                 Ok(None) => {
                     let _ = layers::delete(&self.folder(number));
                 }

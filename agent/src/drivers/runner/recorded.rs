@@ -1,4 +1,4 @@
-//! Ends the tasks of a node after its daemon has exited. The tasks are found through their records on disk.
+//! Ends a node's tasks once the node's daemon has exited. The tasks are found through their records on disk.
 
 use super::{cgroup, container, record, sweep};
 use crate::drivers::{
@@ -13,16 +13,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The name of the file with the runner's process id, in the folder with the records. The file exists only if the daemon, and not the
+/// The name of the runner's pid file, which is stored next to the task records. The file exists only if the daemon, and not the
 /// service manager, started the runner.
 pub const RUNNER_PID: &str = "runner.pid";
 /// How long a runner without tasks may take to end.
 const RUNNER_ENDS_WITHIN: Duration = Duration::from_secs(5);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// Ends all tasks recorded in a folder, and then their runner. Sends each task its stop signal, waits at most `patience`, and then kills
-/// the processes that still run. When this function returns, none of these processes runs, and the node has no control groups any more. The
-/// daemon must have ended before the call. The function blocks the calling thread.
+/// Ends all tasks recorded in a folder, and then ends their runner. Sends each task its stop signal, waits at most `patience`, and then
+/// kills the processes that still run. When this function returns, none of these processes runs, and the node has no control groups any
+/// more. The daemon must have ended before the call. The function blocks the calling thread.
 ///
 /// # Errors
 /// This process lacks the permission to signal a task's process, or a process still runs after SIGKILL.
@@ -88,8 +88,8 @@ impl Ending {
         self.first.as_ref().is_some_and(|first| !first.wait(Duration::ZERO).unwrap_or(true))
     }
 
-    /// Whether a process of the task still runs. Kills the first process of a container if it ignores the stop signal and no other process
-    /// is left.
+    /// Whether a process of the task still runs. As a side effect, kills a container's first process if that process ignores the stop
+    /// signal and no other process is left.
     fn runs(&self) -> bool {
         let runs = self.first_runs();
         let Ok(left) = sweep::living(&self.task, false) else { return runs };

@@ -1,12 +1,12 @@
 //! Replaces the runner's program with execve(2) while the tasks keep running. This is called a renewal.
 //!
-//! The process keeps its id, so it stays the parent of its tasks and still gets their exit codes. The new program finds the tasks in their
-//! records, as it would after a crash, and starts a new mover. It inherits the runner's lock file, the socket to which daemons connect, and
-//! the connection of the process that requested the renewal. It also inherits the tasks' output pipes. Otherwise the unread output in a
-//! pipe would be lost if its task ended during the renewal. Finally, it inherits the old mover's socket, which keeps the old mover running
-//! until the new program has found the tasks. The new program then answers the process that requested the renewal. If the new program does
-//! not answer in time, an alarm signal kills the runner. The service manager or the daemon then starts a new runner, with the program that
-//! it normally uses.
+//! The process keeps its id, so it stays the parent of its tasks and still gets their exit codes. The new program finds the tasks through
+//! their records, as it would after a crash, and starts a new mover. It inherits the runner's lock file, the socket to which daemons
+//! connect, and the connection of the process that requested the renewal. It also inherits the tasks' output pipes. Otherwise the unread
+//! output in a pipe would be lost if its task ended during the renewal. Finally, it inherits the old mover's socket, which keeps the old
+//! mover running until the new program has found the tasks. The new program then answers the process that requested the renewal. If the new
+//! program does not answer in time, an alarm signal kills the runner. The service manager or the daemon then starts a new runner, with the
+//! program that it normally uses.
 //!
 //! The new program gets all privileges of the runner. So only a process that already has these privileges may request a renewal. On a
 //! machine where Disco is installed as a system service, the runner runs as root, so root may request a renewal but the daemon may not.
@@ -44,21 +44,22 @@ pub const FORM: &str = "renewal 1\n";
 pub const ARGUMENT: &str = "--renewed";
 /// How long the new program may take to find all tasks.
 const ANSWERS_WITHIN_S: u32 = 20;
-/// How long to wait for a task that is still ending, and for a mover that is still starting. Meanwhile, no task starts or stops.
+/// How long to wait for a task that is still ending, and for a mover that is still starting. No task starts or stops during this wait.
 const SETTLED_WITHIN: Duration = Duration::from_secs(2);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
 /// A request to replace the runner's program.
 pub struct Wish {
     program: PathBuf,
-    /// The connection of the process that has asked for it.
+    /// The connection of the process that made the request.
     asker: Arc<Async<UnixStream>>,
     pub(super) asked: Instant,
 }
 
 impl Wish {
     /// # Errors
-    /// The caller may not choose the runner's program, or the program does not run on this machine. The message is meant for the user.
+    /// The caller is not allowed to choose the runner's program, or the program does not run on this machine. The message is meant for the
+    /// user.
     pub async fn new(asker: Arc<Async<UnixStream>>, program: PathBuf) -> Result<Wish, String> {
         let caller = rustix::net::sockopt::socket_peercred(&*asker).map_err(|error| error.to_string())?.uid.as_raw();
         if ![0, syscall::effective_uid()].contains(&caller) {
@@ -79,7 +80,7 @@ impl Wish {
         wire::send(&mut &*self.asker, &Renewal::Refused(why.to_string())).await
     }
 
-    /// Executes the new program in this process. Returns only if that fails, and then nothing has changed.
+    /// Executes the new program in this process. Returns only if that fails, in which case nothing has changed.
     pub async fn carry_out(&self, lock: &File, listener: &Async<UnixListener>, output: &Output) -> io::Error {
         let settled = async {
             let pause = watch::pause_reaping().await;
@@ -93,7 +94,7 @@ impl Wish {
             None
         };
         let Some(_pause) = settled.or(late).await else {
-            let why = "a task does not end, or the output of tasks cannot be written to the disk; try again later";
+            let why = "a task is taking too long to end, or the output of tasks cannot be written to the disk; try again later";
             return io::Error::new(ErrorKind::TimedOut, why);
         };
         self.execute(lock, listener, &output.descriptors()).unwrap_or_else(|error| error)
@@ -136,7 +137,7 @@ pub struct Inherited {
 
 impl Inherited {
     /// Takes ownership of the inherited descriptors, so call this function only once. `numbers` is the value of the option [`ARGUMENT`].
-    /// Returns `None` if these are not the numbers of open descriptors.
+    /// Returns `None` if it is not a valid list of open descriptors.
     pub fn take(numbers: &str) -> Option<Inherited> {
         let take = |number: &str| syscall::take_descriptor(number.parse().ok().filter(|number| *number > 2)?);
         let mut taken = numbers.split(',').map(take).collect::<Option<Vec<OwnedFd>>>()?.into_iter();
@@ -148,6 +149,6 @@ impl Inherited {
 /// Reports that this program has taken over.
 pub(super) fn report_done(mut asker: UnixStream) {
     syscall::end_after(0);
-    // The process that asked may be gone, and the answer does not matter then.
+    // The process that asked may be gone, in which case the answer does not matter.
     let _ = wire::framed(&Renewal::Done).and_then(|answer| asker.write_all(&answer));
 }

@@ -83,7 +83,7 @@ impl Running {
     }
 
     /// Pauses (`on`) or resumes the task at the daemon's request. While one of the task's volumes is being copied, the task stays paused
-    /// until the copy is ready.
+    /// until the copy no longer needs the pause.
     pub async fn pause(&mut self, number: TaskNumber, on: bool) {
         self.is_paused = on;
         if !self.is_copied {

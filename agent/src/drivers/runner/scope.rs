@@ -1,7 +1,7 @@
 //! The systemd scope that contains the control groups of all tasks, on machines where the service manager starts the runner.
 //!
 //! The tasks' groups cannot be inside the runner's own unit, because systemd 252 could not restart the runner while tasks run there. So the
-//! tasks have a separate scope. Its first process is the mover. The scope exists as long as it contains a process.
+//! tasks have a separate scope. The scope's first process is the mover. The scope exists as long as it contains a process.
 
 use super::cgroup;
 use std::{

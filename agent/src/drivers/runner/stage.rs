@@ -45,7 +45,7 @@ pub struct Means {
 pub struct Request {
     pub order: TaskOrder,
     pub restarts: u32,
-    /// The secrets that the order names. Never write them to the disk.
+    /// The secrets that `order` refers to. Never write them to the disk.
     pub secrets: TaskSecrets,
     /// The id of the daemon's call.
     pub call: u64,
@@ -184,8 +184,8 @@ pub fn fork(program: &Program, stdio: [&File; 3], cgroup: &mut Option<PathBuf>, 
 }
 
 /// If memory runs out, the kernel should kill a task before it kills the daemon. But the service manager may protect the daemon with a
-/// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So this function sets a task's negative score
-/// to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
+/// negative score (`OOMScoreAdjust=`, proc_pid_oom_score_adj(5)), which its children inherit. So if a task's score is negative, this
+/// function resets it to 0. A positive score stays unchanged, because it only makes the kernel kill the task sooner.
 pub fn spare_nothing(pid: u32) {
     let path = format!("/proc/{pid}/oom_score_adj");
     let spared = fs::read_to_string(&path).is_ok_and(|text| text.trim().parse().is_ok_and(|score: i32| score < 0));

@@ -1,8 +1,8 @@
 //! Starts a task's program. The steps are: choose ports, user and environment; make the pipe for the output; fork; write the record; run
 //! the program.
 //!
-//! The forked child waits until its pid, its start time and the current boot id are on the disk. So even after a crash, every program that
-//! has run has a record.
+//! The forked child waits until its pid, its start time and the current boot id are on the disk. So even after a crash, there is a record
+//! of every program that was started.
 
 use super::{
     building::{Building, HeldProgram, words},
@@ -105,8 +105,8 @@ pub(super) fn resolve(command: &[String], environment: &BTreeMap<String, String>
         .ok_or_else(|| format!("`{name}` is in none of the {} folders of this node's PATH", path.split(':').count()))
 }
 
-/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, and also HOME if the task has no user
-/// of its own.
+/// Builds a task's complete environment. The task inherits only PATH and LANG from the runner, plus HOME if the task has no user of its
+/// own.
 pub(super) fn environment(
     node: &NodeInfo,
     order: &TaskOrder,
@@ -134,7 +134,7 @@ pub(super) fn environment(
         set(name, value.clone());
     }
     for (name, secret) in order.spec.env_secrets.iter().flatten() {
-        // The core starts a task only when all its secrets are available, and a variable can hold only text.
+        // The secret is available, because the core starts a task only when all its secrets are. A variable can hold only text.
         set(name, secrets.get(secret).and_then(SecretValue::as_text).unwrap_or_default().to_owned());
     }
     for (declared, port) in ports {

@@ -1,7 +1,7 @@
 //! Carries out the daemon's calls, one after the other, and reports the state of its tasks.
 //!
-//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or a request to stop
-//! the task arrives. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
+//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or until the task is
+//! asked to stop. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
 //! records.
 
 use super::{
@@ -50,8 +50,8 @@ const IDLE: Duration = Duration::from_secs(10);
 /// killed.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
-/// How long a request to replace the runner's program may wait while image layers are being unpacked or containers are being built. After
-/// this time, the request is refused.
+/// A request to replace the runner's program has to wait while image layers are being unpacked or containers are being built. After waiting
+/// this long, the request is refused.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The daemon that is connected.
@@ -78,7 +78,7 @@ pub struct Supervisor {
     renewal: Option<Wish>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// Set if a daemon has connected with a different node id than this runner's tasks have. The runner then ends as soon as its tasks have
+    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
     /// ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
@@ -154,7 +154,7 @@ impl Supervisor {
                 }
                 Message::RenewalLate => {
                     if let Some(wish) = self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN) {
-                        let why = "this node is unpacking an image: try again when it has finished";
+                        let why = "this node is unpacking an image, starting a container or copying a volume: try again later";
                         // If this fails, the process that asked is gone.
                         let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
                     }
@@ -285,7 +285,7 @@ impl Supervisor {
         let node = self.node.or(known.first().map(|task| task.node));
         self.node = node.or(Some(daemon.node.node));
         if self.node != Some(daemon.node.node) {
-            // This machine was a node of another cluster before. In the new cluster, the same task numbers belong to other tasks.
+            // This machine used to be a node of another cluster. In the new cluster, the same task numbers belong to other tasks.
             self.replaced = true;
             for task in known {
                 self.forget(task.number()).await;
@@ -309,7 +309,7 @@ impl Supervisor {
         }
     }
 
-    /// Carries out a call, and returns whether it is complete. If it is not, `Message::Built` later reports its completion.
+    /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built` later reports its completion.
     async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
         match call {
             TaskCall::Start { order, restarts, secrets } => {
@@ -415,8 +415,8 @@ impl Supervisor {
         if single_of(&task.order.service).is_some() {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
-        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. A runner that runs as root leaves
-        // these logs alone, because root must not change files in a folder that another user controls.
+        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. But a runner that runs as root
+        // leaves these logs alone, because root must not change files in a folder that another user controls.
         let direct = if output.is_none() && *self.means.users == Users::Ours {
             Some(self.output.logs.join(task_logs::folder_name(&task.order)))
         } else {

@@ -62,8 +62,8 @@ pub fn sweep(task: &TaskFile, leader_held: bool) -> io::Result<()> {
     Err(io::Error::new(io::ErrorKind::TimedOut, "some of its processes still run after SIGKILL"))
 }
 
-/// Before the task starts again, kills what is left of its previous run. Otherwise two copies would write to the same files. If the
-/// first process has ended and the cgroup is empty, this function does not search further. It blocks the calling thread.
+/// Kills what is left of the task's previous run, before the task starts again. Otherwise two copies would write to the same files. If the
+/// first process has ended and the cgroup is empty, there is no further search. This function blocks the calling thread.
 ///
 /// # Errors
 /// As [`sweep`].
@@ -113,7 +113,7 @@ fn kill(pid: u32, started: u64) -> io::Result<()> {
     Ok(())
 }
 
-/// Finds the task's living processes in /proc, without a cgroup. Returns them with their start times.
+/// Searches /proc for the live processes of a task that has no cgroup. Returns them with their start times.
 fn strays(task: &TaskFile, leader_held: bool) -> io::Result<Vec<(u32, u64)>> {
     let marks = [format!("DISCO_TASK={}", task.id()), format!("DISCO_NODE={}", task.node)];
     // A runner that is not root cannot read the environments of a container's processes, because they may belong to other users. So

@@ -14,7 +14,7 @@ use std::{fs, io, ops::RangeInclusive};
 pub enum Users {
     /// Tasks run as the user of this process. If that user is root, a service can choose another user with `user` in its declaration.
     Ours,
-    /// Each service has its own user, so that its tasks cannot read the data of the daemon or of other services, or interfere with them.
+    /// Each service has its own user, so that its tasks can neither interfere with the daemon or other services, nor read their data.
     OnePerService {
         /// The daemon's user. Tasks never run as this user.
         daemon: User,
@@ -25,7 +25,7 @@ impl Users {
     /// Returns the user that the task must run as. `None` means the user of this process.
     ///
     /// # Errors
-    /// The task may not run as the user that its service names, or there is no such user. The message is meant for the user.
+    /// The service names an account that does not exist, or that the task is not allowed to run as. The message is meant for the user.
     pub fn user_of(&self, order: &TaskOrder) -> Result<Option<User>, String> {
         let named = order.spec.user.as_deref().map(find).transpose()?;
         let Users::OnePerService { daemon } = self else { return Ok(named) };
@@ -95,7 +95,7 @@ impl User {
 /// Finds a user by name or uid.
 ///
 /// # Errors
-/// There is no such user, or this process may not become that user. The message is meant for the user.
+/// There is no such account, or this process is not allowed to switch to it. The message is meant for the user.
 pub fn find(wanted: &str) -> Result<User, String> {
     let unread = |path: &'static str| move |error: io::Error| format!("cannot read {path}: {error}");
     let users = fs::read_to_string("/etc/passwd").map_err(unread("/etc/passwd"))?;
@@ -166,7 +166,7 @@ mod tests {
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));
         let users = Users::OnePerService { daemon: daemon.clone() };
         assert_eq!(users.user_of(&order(None, Some(70_001))), Ok(Some(numbered(70_001))));
-        assert_eq!(users.user_of(&order(None, None)), Ok(Some(numbered(USER_SHARED))), "users are shared until the upgrade ends");
+        assert_eq!(users.user_of(&order(None, None)), Ok(Some(numbered(USER_SHARED))), "tasks should share a user during an upgrade");
         for number in [0, daemon.identity.uid, USER_SHARED, 100_000] {
             assert!(users.user_of(&order(None, Some(number))).is_err(), "{number}");
         }

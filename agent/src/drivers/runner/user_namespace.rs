@@ -31,7 +31,7 @@ const GROUPS: Kind = Kind { file: "/etc/subgid", option: "--add-subgids", progra
 
 /// Images use ids up to 65534 (`nobody`), so fewer ids are not enough.
 const IDS_MIN: u32 = 65_535;
-/// Where to look for a program that is not found through PATH.
+/// Where to look for a program that is not on PATH.
 const FOLDERS: [&str; 3] = ["/usr/bin", "/bin", "/run/wrappers/bin"];
 
 /// Kernel settings that can forbid user namespaces. Each entry has the setting's name, the value that forbids namespaces, and a value that
@@ -197,7 +197,7 @@ pub fn become_root() -> io::Result<()> {
     drop(go);
     let status = wait_for(outside);
     entered.map_err(|error| forbidden().map_or(error, io::Error::other))?;
-    if status == Some(Status::Code(0)) { Ok(()) } else { Err(io::Error::other("cannot get the ids of /etc/subuid and /etc/subgid")) }
+    if status == Some(Status::Code(0)) { Ok(()) } else { Err(io::Error::other("cannot map the ids from /etc/subuid and /etc/subgid")) }
 }
 
 /// Deletes a folder, even if files in it are owned by ids from /etc/subuid. Does nothing if there is no such folder.
@@ -262,7 +262,7 @@ mod tests {
     fn a_setting_that_forbids_namespaces_is_named_with_the_command_that_helps() {
         let only = |name: &'static str, value: &'static str| move |setting: &str| (setting == name).then(|| format!("{value}\n"));
         for (setting, forbids, allows) in SETTINGS {
-            let why = forbidden_by(only(setting, forbids)).expect("it forbids them");
+            let why = forbidden_by(only(setting, forbids)).expect("the setting forbids user namespaces");
             assert!(why.contains(&format!("echo {setting}={allows} | sudo tee")), "{why}");
             assert_eq!(forbidden_by(only(setting, allows)), None);
         }

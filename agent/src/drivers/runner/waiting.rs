@@ -7,8 +7,8 @@ use async_channel::Receiver;
 use futures_lite::FutureExt;
 use std::{path::Path, time::Duration};
 
-/// How long to wait for the links. The process `discod links` normally opens them within a fraction of a second. The limit is longer,
-/// because the daemon may have to restart that process first.
+/// How long to wait for the links. The process `discod links` normally opens them within a fraction of a second. The limit is much longer
+/// than that, because the daemon may have to restart that process first.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
 
 /// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.

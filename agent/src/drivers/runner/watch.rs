@@ -1,8 +1,8 @@
 //! Watches one running task until the last of its processes has ended. The watch begins when the task starts, or when a new runner finds
 //! it.
 //!
-//! A task is over when none of its processes is left, not when its first one has ended. For example, the shell of `sh -c "server; true"`
-//! ends at once when it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
+//! A task is over when none of its processes is left, not when its first one has ended. For example, with `sh -c "server; true"`, the shell
+//! exits as soon as it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
 //! stop signal once, and then has time to end. Containers are an exception: if the first process of a container handles the signal, only
 //! that process gets the signal.
 
@@ -44,8 +44,8 @@ const SWEEP_AGAIN: Duration = Duration::from_secs(5);
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
 /// If the first process of a container does not handle the stop signal, we kill it after the container's other processes have ended. This
-/// many searches in a row must find no other process. One search is not enough, because a shell has no children for a moment between two
-/// commands.
+/// constant is the number of consecutive searches that must find no other process before we do so. One search is not enough, because a
+/// shell has no children for a moment between two commands.
 const ALONE_LOOKS: u32 = 2;
 /// The longest time to wait for an ended task's last output to reach its log. The task's end is reported after this wait.
 const LAST_WORDS: Duration = Duration::from_millis(500);
@@ -77,8 +77,8 @@ pub(super) struct Watched {
     pub tasks: Tasks,
     pub cgroups: Option<Arc<Cgroups>>,
     pub wishes: Receiver<StopWish>,
-    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. A task that an
-    /// earlier runner process started is a child of init instead.
+    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. If an earlier runner
+    /// process started the task, its parent is init instead.
     pub is_child: bool,
     /// `None`: the task was started by an older release and writes to its log by itself.
     pub output: Option<Moving>,
@@ -102,7 +102,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// Resumes a stop that was begun by an earlier runner, or by this runner before its program was replaced.
+    /// Continues a stop that was begun by an earlier runner, or by this runner before its program was replaced.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
         let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
@@ -123,8 +123,8 @@ fn monotonic() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// Waits until no task is being reaped, and blocks further reaping until the result is dropped. If the runner replaced its program after
-/// reaping a task but before updating the task's record, the exit code would be lost.
+/// Waits until no task is being reaped, and blocks further reaping until the returned guards are dropped. If the runner replaced its
+/// program after reaping a task but before updating the task's record, the exit code would be lost.
 pub(super) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     let mut all = Vec::new();
     for _ in 0..SEARCHES_MAX {
@@ -145,7 +145,7 @@ impl Watched {
                     exit = if self.is_child { None } else { exit_of_other(process.get_ref()).await };
                 }
                 Err(error) => {
-                    // For example, there are no free file descriptors. A task that we cannot watch must not keep running.
+                    // This can happen if no file descriptor is free. A task that we cannot watch must not keep running.
                     let failure = format!("killed: the runner cannot watch it: {error}");
                     log::error!("task {} is {failure}", self.task.id());
                     stop.ask(&StopWish { failure: Some(failure), ..StopWish::KILL });
@@ -221,8 +221,8 @@ impl Watched {
         }
     }
 
-    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, the signal goes
-    /// to the processes that it has started. The first process is killed when they have all ended.
+    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, we signal the
+    /// processes that it has started instead. The first process is killed when they have all ended.
     async fn end_container(&self, process: &Async<ProcessHandle>, signal: i32, stop: &mut Stop) {
         if container::hears(self.task.pid, signal) {
             if let Err(error) = process.get_ref().signal(signal) {

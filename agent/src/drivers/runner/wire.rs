@@ -143,14 +143,14 @@ pub enum Request {
     #[n(4)]
     Program,
     /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
-    /// with the runner's own rights may ask for this.
+    /// that already has the runner's privileges may ask for this.
     #[n(5)]
     Renew {
         /// The program's absolute path.
         #[n(0)]
         program: String,
     },
-    /// The first and only request on a connection of its own, from the process `discod links`. [`LinkAnswer`] follows.
+    /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
     /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
@@ -256,8 +256,9 @@ pub enum LinkRequest {
         #[n(1)]
         runner: String,
     },
-    /// Let a task connect to these links and ports, and to no others. The program of a new task starts when its links are open. If the
-    /// answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the connection.
+    /// Let a task connect to these links and ports, and to no others. A new task's program does not start until the task's links are open.
+    /// If the answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the
+    /// connection.
     #[n(1)]
     Open {
         #[n(0)]
@@ -275,14 +276,14 @@ pub enum LinkRequest {
         #[n(0)]
         task: TaskNumber,
     },
-    /// Listen on a port of the node, and send the socket. The requesting process is not allowed to bind ports below 1024 itself.
+    /// Listen on a port of the node, and send back the socket. The requesting process is not allowed to bind ports below 1024 itself.
     #[n(3)]
     Listen {
         /// An IP address and a port.
         #[n(0)]
         address: String,
     },
-    /// Connect to a port of a task from inside its network, and send the socket.
+    /// Connect to a port of a task from inside its network, and send back the socket.
     #[n(4)]
     Connect {
         #[n(0)]
@@ -290,7 +291,7 @@ pub enum LinkRequest {
         #[n(1)]
         port: u16,
     },
-    /// Start the process `discod ingress`, as a user of its own.
+    /// Start the process `discod ingress`, under a dedicated Unix user.
     #[n(5)]
     BeginIngress {
         /// The daemon's data dir.
@@ -372,7 +373,7 @@ pub enum Reply {
         #[n(1)]
         event: TaskEvent,
     },
-    /// Every known task was reported.
+    /// All known tasks have now been reported.
     #[n(1)]
     AllFound {
         /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.

@@ -1,7 +1,7 @@
 //! Talks to the runner, and starts it when there is work for it.
 //!
 //! The runner is a separate process, and both the daemon and the runner may restart at any time. So calls that the runner has not confirmed
-//! are repeated on the next connection, and each connection begins with the state of all tasks.
+//! are repeated on the next connection, and the runner begins each connection by reporting the state of all tasks.
 
 use super::{Place, Report, connect::connect, fetches::Fetches, has_records};
 use crate::{
@@ -36,12 +36,12 @@ use std::{
 /// How long to wait before connecting to the runner again: `RECONNECT` after a connection has ended, `TRY_AGAIN` after a failed attempt.
 const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
-/// After this many failures in a row, report waiting tasks as not started. One or two failures are normal, while an old runner ends.
+/// After this many failures in a row, report waiting tasks as not started. One or two failures are normal while an old runner is exiting.
 const FAILURES_MAX: u32 = 5;
-/// For `end_former`: how long the tasks that an earlier release started may take to end, and the pause before another attempt.
+/// For `end_former`: how long to wait for an earlier release's tasks to end, and the pause before another attempt.
 const FORMER_PATIENCE: Duration = Duration::from_secs(10);
 const FORMER_AGAIN: Duration = Duration::from_secs(5);
-/// How many replies of the runner may be queued before the client handles them.
+/// How many replies from the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
 
 pub(super) struct Client {
@@ -329,7 +329,7 @@ impl Client {
     }
 }
 
-/// Deletes the folder of a runner. The volumes in it are kept, because data is deleted only at the user's request.
+/// Deletes a runner's folder, except for the volumes in it. They are kept because data is deleted only at the user's request.
 fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tasks)? {
         let entry = entry?;

@@ -39,7 +39,7 @@ pub struct ExecConnection {
     _place: SemaphoreGuardArc,
 }
 
-/// Writes to the program of an [`ExecConnection`], while another future reads from it.
+/// Writes to the program of an [`ExecConnection`]. Another future may read from the connection at the same time.
 pub struct ExecWriter(Arc<Async<UnixStream>>);
 
 impl RunnerHandle {
@@ -131,7 +131,7 @@ impl VolumeConnection {
 
     /// Ends the connection in both directions.
     pub fn close(&self) {
-        // If this fails, it is closed already.
+        // If this fails, the connection is already closed.
         let _ = self.0.get_ref().shutdown(Shutdown::Both);
     }
 

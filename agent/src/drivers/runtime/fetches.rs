@@ -29,7 +29,7 @@ use std::{
 
 /// The minimum time for which an image is kept after its last use by a task, so that a rollback need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
-/// Progress is reported in steps of this many percent, because each report becomes an entry of the replicated log.
+/// Progress is reported only in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
 
 pub(super) struct Fetches {
@@ -71,7 +71,7 @@ impl Fetches {
                 (fetches.report)(Input::Task { number, event });
             };
             let all = async {
-                // The images with files are small, so only the progress of the main image is reported.
+                // The images in `files` are small, so only the progress of the main image is reported.
                 for image in &files {
                     fetches.fetch(image, None, |_| {}).await?;
                 }
@@ -132,8 +132,8 @@ impl Fetches {
             loop {
                 Timer::after(KEPT_FOR).await;
                 let used = fetches.used().take_recent();
-                // The runner deletes the unpacked layers. But a runner that the daemon started exits when no task runs, and leaves its
-                // layers on the disk. So start the runner again if necessary.
+                // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running,
+                // and its layers stay on the disk. So start the runner again if necessary.
                 let runner = if fetches.may_have_layers() { connect(&fetches.place, fetches.node.node).await.ok() } else { None };
                 let socket = fetches.place.socket();
                 if let Err(error) = fetches.images.keep(used, runner.is_some().then_some(socket.as_path())).await {
@@ -197,7 +197,7 @@ mod tests {
         used.add(TaskNumber(1), one);
         used.add(TaskNumber(2), two);
         used.by_task.remove(&(TaskNumber(2), two));
-        assert_eq!(used.take_recent(), [one, two], "the second task has just ended");
+        assert_eq!(used.take_recent(), [one, two], "the image of a task that has just ended should still be kept");
         assert_eq!(used.take_recent(), [one]);
         used.by_task.clear();
         assert_eq!((used.take_recent(), used.take_recent()), (vec![one], vec![]));

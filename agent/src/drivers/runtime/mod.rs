@@ -1,4 +1,4 @@
-//! The daemon's side of the runner: passes on calls for tasks, and reports the state of the tasks.
+//! The daemon's side of the runner: forwards task calls to the runner, and reports the state of the tasks.
 
 mod client;
 mod connect;
@@ -56,7 +56,8 @@ impl Place {
 }
 
 impl Runtime {
-    /// First reports the state of each task that an earlier daemon started, then `TasksFound`, and then carries out calls.
+    /// Starts the runtime. It first reports the state of each task that an earlier daemon started, followed by `TasksFound`. After that, it
+    /// carries out calls.
     ///
     /// # Errors
     /// The folders cannot be used.
@@ -74,7 +75,7 @@ impl Runtime {
         Ok(Runtime { calls, logs, runner, images, fetches })
     }
 
-    /// Passes on a call without waiting. The runtime reports the result later, as an input.
+    /// Forwards a call without waiting. The runtime reports the result later, as an input.
     pub fn carry_out(&self, call: TaskCall) {
         let call = match call {
             TaskCall::Fetch { number, image, login, files } => return self.fetches.begin(number, None, image, login, files),

@@ -26,7 +26,7 @@ const TELLS_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
     Now,
-    /// The runner had this program already.
+    /// The runner was already running this program.
     Before,
     /// No runner listens on the socket.
     NoRunner,

@@ -46,8 +46,8 @@ pub struct Home {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Arg {
     Json(Value),
-    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which puts it in place of this
-    /// value.
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which replaces the placeholder
+    /// with it.
     Handle,
 }
 
@@ -59,7 +59,7 @@ pub enum Mode {
     Client,
     /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
     Recording,
-    /// cluster.js later: its calls take effect at once.
+    /// cluster.js after `configure()`: its calls take effect at once.
     Live,
 }
 
@@ -73,7 +73,7 @@ pub enum Target {
     /// A function that the script registered, for example with `every` or `on`. The functions are numbered in the order of registration.
     Registered(u32),
     /// An expression, or statements, with the module's exports in scope. The answer is the printed value. Without a module,
-    /// `cluster` is a cluster with this name and without options.
+    /// the expression sees a cluster that is named by the field `cluster` and has no options.
     Expression { text: String, cluster: String },
 }
 
@@ -115,7 +115,7 @@ pub enum ToHost {
     Done {
         value: Value,
     },
-    /// `stack`: lines in the user's own files, `    at name (file:line:column)`, innermost first.
+    /// `stack`: the stack lines that refer to the user's own files, `    at name (file:line:column)`, innermost first.
     Failed {
         message: String,
         stack: String,

@@ -2,9 +2,9 @@
 //! harm `disco` or `discod`.
 //!
 //! Scripts run in Boa, a JavaScript interpreter that cannot limit a script's resources: a string of 2 GB aborts the process, an endless
-//! loop or a bad regular expression never returns, and memory of a loaded module is never freed. So a script runs in a child process, which
-//! is our own binary executed again as `<self> __script`. The kernel limits its memory, and the parent process (the host) limits its time.
-//! The child starts when a script must run and exits when it is idle. So it only briefly adds to the 10 MB that the daemon uses.
+//! loop or a bad regular expression never returns, and the memory of a loaded module is never freed. So a script runs in a child process,
+//! which is our own binary executed again as `<self> __script`. The kernel limits its memory, and the parent process (the host) limits its
+//! time. The child starts when a script must run and exits when it is idle. Its memory therefore adds to the daemon's 10 MB only briefly.
 //!
 //! ```text
 //!   host/   the parent's side: calls, spawning, time limits, errors ── frames on a socketpair (frame.rs) ──

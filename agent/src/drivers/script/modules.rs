@@ -2,8 +2,8 @@
 //!
 //! Everything that a script needs must be in its folder, because users share scripts, and because `disco` sends a script to the leader
 //! together with the files that it imports. An import that leaves the folder, by `..` or by a link, is an error that names the path.
-//! Disco's classes can be imported from `"disco"` or from the three `@disco/` modules; both kinds of import give the same objects that
-//! scripts also have as globals.
+//! Disco's classes can be imported from `"disco"` or from the three `@disco/` modules; either way, a script gets the same objects that it
+//! also has as globals.
 
 use std::{
     fs,
@@ -13,11 +13,11 @@ use std::{
 
 use crate::model::limits::SCRIPT_SOURCE_BYTES_MAX;
 
-/// The module that exports environment variables from the `disco apply` process: `import { TAG } from "disco/env"`. `disco` writes this
-/// module and sends it with the others.
+/// The module that exports the environment variables of the `disco apply` process: `import { TAG } from "disco/env"`. `disco` generates
+/// this module and sends it with the others.
 pub const CALLERS_ENV: &str = "disco/env";
 
-/// Whether this is one of Disco's own modules, which are in no folder.
+/// Whether this is one of Disco's built-in modules, which are not read from a folder.
 pub fn is_built_in(specifier: &str) -> bool {
     matches!(specifier, "disco" | "@disco/provider" | "@disco/storage" | "@disco/cluster")
 }

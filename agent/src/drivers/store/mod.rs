@@ -56,7 +56,7 @@ const PIECE_BYTES: usize = 60 * 1024;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of the two commits is newer.
+// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of redb's two commit slots is newer.
 const STATE_AT: u64 = MAGIC.len() as u64;
 /// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums first, before it trusts any of them.
 const STATE_UNCLEAN: u8 = 2;
@@ -85,7 +85,7 @@ impl Store {
     /// Checks the whole store at `path` and opens it. `Expect::New` creates it if it is missing.
     ///
     /// # Errors
-    /// Every variant of [`StoreError`] except `Batch` and `Broken`. An existing file is then unchanged.
+    /// Any variant of [`StoreError`] except `Batch` and `Broken`. On error, an existing file is left unchanged.
     pub fn open(path: &Path, expect: Expect) -> Result<Store, StoreError> {
         match (fs::symlink_metadata(path), expect) {
             (Ok(_), _) => {}
@@ -101,7 +101,7 @@ impl Store {
         Ok(Store { path: path.into(), database, restored, broken: false })
     }
 
-    /// Returns the content that the file had when it was opened. Call this once, before the first write. A second call returns an empty
+    /// Returns what the file contained when it was opened. Call this once, before the first write. A second call returns an empty
     /// state.
     pub fn load(&mut self) -> Restored {
         std::mem::take(&mut self.restored)

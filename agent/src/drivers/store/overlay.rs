@@ -1,8 +1,8 @@
 //! A copy-on-write view of a store file: reads come from the file, writes stay in memory.
 //!
 //! When redb opens a file that was not closed cleanly, it immediately repairs the file in place. That is risky, because the file is the
-//! only copy of this node's Raft state. So the store first lets redb repair this view instead. It checks the result, and then discards
-//! redb's writes.
+//! only copy of this node's Raft state. So the store first lets redb repair this view instead. The store checks the result, and then
+//! discards redb's writes.
 
 use redb::StorageBackend;
 use std::{
@@ -27,7 +27,8 @@ pub struct Overlay {
 #[derive(Debug)]
 struct Written {
     len: u64,
-    /// Only bytes before this position are read from the file. Truncating the view lowers it, so that bytes added later read as zeros.
+    /// Only bytes before this position are read from the file. Truncating the view lowers this value, so that bytes added later read as
+    /// zeros.
     file_len: u64,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
 }
@@ -55,7 +56,8 @@ impl Overlay {
     }
 }
 
-/// Splits `[offset, offset + len)` at page borders. Each part has the page number, the position in the page, and the range in the buffer.
+/// Splits `[offset, offset + len)` at page boundaries. Each part has the page number, the position in the page, and the range in the
+/// buffer.
 fn by_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut at = 0;
     std::iter::from_fn(move || {

@@ -44,7 +44,7 @@ impl StoreHandle {
     /// `completion` has already reported the failure.
     pub fn persist(&self, number: u64, batch: Batch) {
         if let Some(jobs) = &self.jobs {
-            // Sending fails only after the thread has ended, and it reported its failure before that.
+            // Sending fails only if the thread has ended, and the thread reports its failure before it ends.
             let _ = jobs.send((number, batch));
         }
     }

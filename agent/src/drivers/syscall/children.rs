@@ -22,8 +22,8 @@ pub struct ChildSetup {
 /// Applies `setup` in the child before the program starts. This process closes `descriptor_3` when `command` is dropped.
 pub fn prepare_child(command: &mut Command, mut setup: ChildSetup) {
     // std creates a pipe through which the child reports a failed exec. That pipe must not get descriptor number 3, because our hook
-    // overwrites number 3. So if 3 is free, occupy it now with a duplicate of our descriptor. A duplicate gets the lowest free number from
-    // 3 up.
+    // overwrites number 3. So if 3 is free, occupy it now with a duplicate of our descriptor. A duplicate gets the lowest free number that
+    // is at least 3.
     if let Some(Ok(duplicate)) = setup.descriptor_3.as_ref().map(OwnedFd::try_clone)
         && duplicate.as_raw_fd() == 3
     {
@@ -78,7 +78,7 @@ pub fn take_descriptor(number: RawFd) -> Option<OwnedFd> {
 /// changes only this thread.
 ///
 /// # Errors
-/// This process is not root, or the user cannot exist here (`InvalidInput`): a user namespace maps only some ids.
+/// This process is not root, or the id is not mapped in the current user namespace (`InvalidInput`).
 pub fn become_user(number: u32) -> io::Result<()> {
     // SAFETY: the calls change only user and group ids. The list of groups has length 0, so the kernel does not read the null pointer.
     unsafe {

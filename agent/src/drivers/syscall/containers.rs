@@ -32,7 +32,7 @@ const NO_DEVICES: u64 = 4;
 /// the executable as `/proc/PID/exe`. The read-only mount prevents that process from overwriting it.
 ///
 /// # Errors
-/// Needs root and Linux 5.12.
+/// Fails without root, or on kernels before Linux 5.12.
 pub fn own_program() -> io::Result<OwnedFd> {
     let tree = open_tree(CWD, "/proc/self/exe", OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC)?;
     restrict_mounts(&tree, true, true)?;
@@ -66,7 +66,7 @@ pub fn new_cgroup_namespace() -> io::Result<()> {
 /// Filters all further system calls of this thread and its children: seccomp(2).
 ///
 /// # Errors
-/// The process lacks CAP_SYS_ADMIN, or the program is not valid.
+/// The process lacks CAP_SYS_ADMIN, or `program` is not a valid filter.
 pub fn filter_calls(program: &[Instruction]) -> io::Result<()> {
     let length = u16::try_from(program.len()).map_err(io::Error::other)?;
     let program = libc::sock_fprog { len: length, filter: program.as_ptr().cast_mut() };

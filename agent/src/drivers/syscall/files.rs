@@ -6,7 +6,8 @@ use rustix::{
 };
 use std::{fs::File, io};
 
-/// Frees the disk space of the first `bytes` bytes of a file. They then read as zeros, and the rest of the file keeps its position.
+/// Frees the disk space of the first `bytes` bytes of a file. Those bytes then read as zeros, and the offsets of the remaining data do not
+/// change.
 ///
 /// # Errors
 /// As fallocate(2): `EOPNOTSUPP` if the file system does not support holes.
@@ -14,7 +15,7 @@ pub fn punch(file: &File, bytes: u64) -> io::Result<()> {
     Ok(fallocate(file, FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE, 0, bytes)?)
 }
 
-/// Where the first data at or after `from` begins; `None` if there is none. Moves the file's position.
+/// Returns the first offset at or after `from` that is not in a hole, or `None` if there is none. Moves the file's cursor.
 ///
 /// # Errors
 /// As lseek(2).

@@ -31,7 +31,7 @@ pub struct Program {
     pub data_bytes_max: Option<u64>,
     /// 0: the same priority as this process.
     pub nice: i32,
-    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C signal the program.
+    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C send signals to the program.
     pub terminal: bool,
     /// `None`: an ordinary program that runs outside any container.
     pub apart: Option<Apart>,
@@ -40,7 +40,7 @@ pub struct Program {
 /// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
 pub struct Apart {
-    /// The open executable, which is used instead of `Program::path`. So the executable needs no path in the file system.
+    /// A descriptor of the executable. It is used instead of `Program::path`, so the executable needs no path in the file system.
     pub file: Arc<OwnedFd>,
     /// The program keeps this descriptor under the same number.
     pub control: OwnedFd,
@@ -98,8 +98,8 @@ impl Status {
 }
 
 impl HeldChild {
-    /// Forks a child in its own session and process group. `stdio` are its input and its two outputs; it keeps no
-    /// other descriptor of this process, except [`Apart::control`]. `group`: the folder of the control group that the child begins in.
+    /// Forks a child in its own session and process group. `stdio` becomes its stdin, stdout and stderr. The child keeps no other
+    /// descriptor of this process, except [`Apart::control`]. `group` is the folder of the control group in which the child starts.
     ///
     /// # Errors
     /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if `group` is set.
@@ -133,7 +133,7 @@ impl HeldChild {
     /// Tells the child to start the program, and waits until it has done so.
     ///
     /// # Errors
-    /// The step that failed. The child has then ended.
+    /// The error names the step that failed. The child has already exited by then.
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
         let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
@@ -209,7 +209,7 @@ pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
     strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }
 
-// On 32-bit machines, the system calls with which `prepare` sets the user and groups take 16-bit ids, and would truncate larger ones.
+// `prepare` sets the user and groups with raw system calls. On 32-bit machines, those calls take 16-bit ids and would truncate larger ones.
 const _: () = assert!(size_of::<usize>() == 8, "use the calls with 32-bit numbers here: SYS_setuid32, SYS_setgid32, SYS_setgroups32");
 
 /// Everything the child uses, as plain numbers and pointers.
@@ -261,7 +261,7 @@ impl Raw<'_> {
             done(Step::Descriptors, unsafe { libc::dup2(from, to) })?;
         }
         if self.program.terminal {
-            // SAFETY: as above. This process leads a session without a terminal, so it may take this one.
+            // SAFETY: as above. This process leads a session that has no controlling terminal yet, so it may acquire one.
             done(Step::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
         }
         self.close_others()?;
@@ -340,7 +340,7 @@ pub(super) fn reset_signals() {
         // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only for signals that cannot be ignored anyway.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, number as libc::c_int, default.as_ptr(), none, mask_bytes) };
     }
-    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls only read and write it.
+    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls access no other memory.
     unsafe {
         let mut none: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut none);

@@ -2,8 +2,8 @@
 //! machine code and uses no library.
 //!
 //! It reaps all orphaned processes, passes signals on to its child, and ends with the child's exit code. `discod` never
-//! runs this code itself, but only stores it as data. `become_init` wraps it in a tiny executable, so the init process needs only a few
-//! pages of memory.
+//! runs this code itself, but only stores it as data. `become_init` wraps the code in a tiny executable, so the init process needs only a
+//! few pages of memory.
 
 use super::check;
 use rustix::fs::MemfdFlags;
@@ -144,11 +144,11 @@ unsafe extern "C" {
     static disco_init_end: u8;
 }
 
-/// Where the program is in memory.
+/// The address at which the program is loaded.
 const ADDRESS: u64 = 0x40_0000;
 /// The size of the two headers before the code.
 const HEADERS: u64 = 64 + 56;
-/// The code for this CPU architecture in an ELF header (`e_machine`).
+/// The number that identifies this CPU architecture in an ELF header (`e_machine`).
 const MACHINE: u16 = if cfg!(target_arch = "x86_64") { 62 } else { 183 };
 
 /// Replaces this process's program with the init program above, which forwards signals to `child` and waits for it. Returns only if that

@@ -44,11 +44,11 @@ pub fn free_loop_device(control: &File) -> io::Result<i32> {
     check(unsafe { libc::ioctl(control.as_raw_fd(), GET_FREE as _) })
 }
 
-/// Attaches a file to a loop device until the last user closes or unmounts the device. Uses direct I/O, so that the file's data is not
-/// cached twice.
+/// Attaches a file to a loop device. The file stays attached until the last user closes or unmounts the device. Uses direct I/O, so that
+/// the file's data is not cached twice.
 ///
 /// # Errors
-/// `EBUSY`: the device has a file already.
+/// `EBUSY`: a file is already attached to the device.
 pub fn bind_loop_device(device: &File, file: &File, block_bytes: u32) -> io::Result<()> {
     let info = Info { flags: AUTOCLEAR | DIRECT_IO, ..Info::default() };
     let config = Config { file: file.as_raw_fd().cast_unsigned(), block_bytes, info, ..Config::default() };
@@ -56,10 +56,10 @@ pub fn bind_loop_device(device: &File, file: &File, block_bytes: u32) -> io::Res
     check(unsafe { libc::ioctl(device.as_raw_fd(), CONFIGURE as _, &raw const config) }).map(drop)
 }
 
-/// The device and inode numbers of a loop device's file.
+/// Returns the device number and inode number of the file that backs a loop device.
 ///
 /// # Errors
-/// `ENXIO`: it has no file.
+/// `ENXIO`: no file is attached to the device.
 pub fn file_of_loop_device(device: &File) -> io::Result<(u64, u64)> {
     let mut info = Info::default();
     // SAFETY: the kernel writes a `struct loop_info64`, whose size is asserted above.

@@ -6,7 +6,7 @@ use std::{io, sync::Once, time::Duration};
 
 /// Reduces the process's memory use. Call it first in `main`.
 ///
-/// It disables transparent huge pages. Where the kernel uses them by default (as on Debian), touching one byte of an aligned 2 MiB range
+/// It disables transparent huge pages. If the kernel uses them by default (as on Debian), touching one byte of an aligned 2 MiB range
 /// can allocate the whole 2 MiB, for example in a thread's stack. Child processes, including tasks, get the kernel's default setting again.
 ///
 /// It also tunes glibc, which by default keeps most freed memory. Afterwards glibc uses one arena, keeps little free memory, and gets large
@@ -39,7 +39,7 @@ pub fn trim_allocator() {
     }
 }
 
-/// How many bytes below the current stack frame are kept for the functions that `release_stack` calls. This is far more than they need.
+/// How many bytes of stack `release_stack` keeps below its own frame. The functions that it calls need far less.
 const STACK_KEPT_BYTES: usize = 16 * 1024;
 
 /// Releases the main thread's stack pages that were used only by earlier, deeper calls. Does nothing on other threads.
@@ -76,8 +76,9 @@ const CODE_CHUNK_BYTES: usize = 16 * 1024;
 /// How often a busy node unmaps its code pages. Each time, a few hundred page faults bring back the code that is still in use.
 pub const CODE_KEPT: Duration = Duration::from_secs(1);
 
-/// Unmaps the code and constants of our own binary, because much of it runs once and then not again for a long time. The
-/// pages stay in the kernel's page cache, and each comes back by a page fault. So this takes microseconds and loses no data.
+/// Unmaps the code and constants of our own binary, because much of the code runs only rarely. The
+/// pages stay in the kernel's page cache, and a page fault maps each one again when it is needed. So this call takes microseconds and loses
+/// no data.
 ///
 /// A page fault in a file maps the 64 KiB around it (`fault_around_bytes`), so a few scattered functions would bring back
 /// nearly everything. But one fault never maps pages beyond the end of the mapping in which it occurs. So we split the binary into small
@@ -99,7 +100,7 @@ pub fn release_code_pages() -> io::Result<()> {
         for range in ranges {
             for (number, start) in range.clone().step_by(CODE_CHUNK_BYTES).enumerate() {
                 let hint = if number % 2 == 0 { libc::MADV_RANDOM } else { libc::MADV_NORMAL };
-                // Best effort: without the split, a page fault only maps more code.
+                // Ignore errors: if the split fails, the only effect is that each page fault maps more code.
                 let _ = advise(start, CODE_CHUNK_BYTES.min(range.end - start), hint);
             }
         }

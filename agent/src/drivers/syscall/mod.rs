@@ -1,8 +1,8 @@
 //! Wraps Linux features that std does not offer. All `unsafe` code of the crate is in this module.
 //!
 //! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where rustix lacks a call, and between fork and
-//! exec. Most functions wrap one kernel or libc call and make no decisions. To review the crate's `unsafe` code, read only this folder
-//! (`tests/tidy/main.rs` enforces this).
+//! exec. Most functions wrap one kernel or libc call and make no decisions. A review of the crate's `unsafe` code needs to cover only this
+//! folder: `tests/tidy/main.rs` checks that there is none elsewhere.
 
 #![allow(unsafe_code)]
 
@@ -45,7 +45,7 @@ use std::{
 pub use libc::{EOPNOTSUPP, O_NONBLOCK, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGSTOP, SIGTERM};
 pub use rustix::process::{Resource, getrlimit as limit};
 
-/// If a call returns -1, the error is in errno.
+/// Converts the return value of a libc call to a `Result`. -1 means that the call failed, and errno holds the error.
 fn check(answer: libc::c_int) -> io::Result<libc::c_int> {
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer) }
 }
@@ -59,7 +59,7 @@ pub enum Fork {
     Child,
 }
 
-/// Forks this process. Refused if there are other threads: the child would have only this thread, so locks that the others hold would never
+/// Forks this process. Fails if there are other threads: the child would have only this thread, so locks that the others hold would never
 /// be released.
 ///
 /// # Errors
@@ -97,7 +97,7 @@ pub fn replace_stdio(fd: impl AsFd, number: RawFd) -> io::Result<()> {
     }?)
 }
 
-/// A reference to one process. It never refers to another process, even if the pid is used again (pidfd_open(2), Linux 5.3).
+/// A reference to one process. It never refers to another process, even if the pid is reused (pidfd_open(2), Linux 5.3).
 #[derive(Debug)]
 pub struct ProcessHandle(OwnedFd);
 
@@ -136,7 +136,7 @@ impl ProcessHandle {
         }
     }
 
-    /// Waits up to `at_most` for the process to end, and returns whether it has ended. The parent need not have reaped it.
+    /// Waits up to `at_most` for the process to end, and returns whether it has ended. A zombie counts as ended.
     ///
     /// # Errors
     /// As poll(2).
@@ -154,8 +154,8 @@ impl ProcessHandle {
 }
 
 impl ProcessHandle {
-    /// How the process ended, even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or the kernel
-    /// cannot tell (before Linux 6.15).
+    /// Returns how the process ended. This works even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or
+    /// the kernel cannot tell (before Linux 6.15).
     pub fn status(&self) -> Option<Status> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
         #[repr(C)]
@@ -192,8 +192,8 @@ pub fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     Ok(process::kill_process_group(pid_of(leader)?, signal_of(signal)?)?)
 }
 
-/// Converts a pid. Refuses 0, 1 and negative values, because they have special meanings (the caller's process group, init, all processes),
-/// and must not get a signal by accident.
+/// Converts a pid. Refuses 0, 1 and values that would be negative as a `pid_t`. These have special meanings (the caller's process group,
+/// init, all processes), and we must not signal those targets by accident.
 fn pid_of(pid: u32) -> io::Result<Pid> {
     let raw = i32::try_from(pid).ok().filter(|pid| *pid > 1);
     raw.and_then(Pid::from_raw)
@@ -297,8 +297,8 @@ pub fn next_signal(mut fd: &File) -> io::Result<i32> {
 
 // ---- limits
 
-/// Sets the soft limit of this process; `None` means no limit. The hard limit stays, so the process or a child can raise the soft limit
-/// again.
+/// Sets the soft limit of this process; `None` means no limit. The hard limit is unchanged, so the process or a child can raise the soft
+/// limit again.
 ///
 /// # Errors
 /// As setrlimit(2): a value above the hard limit is refused.
@@ -320,13 +320,13 @@ pub fn ignore_file_size_signal() {
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
-/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. std does this at the start of a program.
+/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. Normally std does this when a program starts.
 pub fn ignore_broken_pipes() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
-/// Sets how early the kernel kills this process when memory runs out: from -1000 (never) to 1000 (first).
+/// Sets how likely the kernel is to kill this process when memory runs out: from -1000 (never) to 1000 (first).
 ///
 /// # Errors
 /// Lowering the value needs privileges.
@@ -334,7 +334,7 @@ pub fn set_oom_score(score: i32) -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", score.to_string())
 }
 
-/// Closes every descriptor from `first` up, in case the parent left some open by mistake. Call it before this process
+/// Closes every descriptor numbered `first` or higher, in case the parent left some open by mistake. Call it before this process
 /// opens such a descriptor itself.
 ///
 /// # Errors
@@ -362,7 +362,7 @@ pub fn processor_time(pid: u32) -> io::Result<Duration> {
     Ok(Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32))
 }
 
-/// The bytes that a process without privileges may still write to the file system of `path`.
+/// Returns how many bytes are available to an unprivileged process on the file system that contains `path`.
 ///
 /// # Errors
 /// As statvfs(3).
@@ -371,7 +371,7 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Ends this process with SIGALRM after `seconds`, even if it has become another program by then (execve(2)). 0 cancels the alarm.
+/// Sets an alarm that ends this process with SIGALRM after `seconds`. The alarm survives execve(2). 0 cancels the alarm.
 pub fn end_after(seconds: u32) {
     // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is passed. We unblock the signal and restore
     // its default action, because our parent may have blocked or ignored it, and execve(2) preserves both settings.
@@ -385,8 +385,8 @@ pub fn end_after(seconds: u32) {
     }
 }
 
-/// The offset of the local time from UTC, in seconds, at the time `seconds` after 1970. It comes from `TZ` or /etc/localtime (tzset(3)),
-/// and is 0 if both are missing.
+/// Returns the local time's offset from UTC, in seconds, at the Unix time `seconds`. The offset comes from `TZ` or /etc/localtime
+/// (tzset(3)), and is 0 if both are missing.
 pub fn local_offset(seconds: i64) -> i64 {
     // SAFETY: an all-zero `struct tm` is a valid value, and localtime_r writes only into it.
     unsafe {

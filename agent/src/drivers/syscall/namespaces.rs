@@ -3,8 +3,8 @@
 use rustix::thread::{UnshareFlags, unshare_unsafe};
 use std::io;
 
-/// Gives this process its own mounts, host name and System V IPC, and an isolated network (unshare(2)). Call it while the process
-/// has one thread.
+/// Gives this process its own mounts, host name and System V IPC, and an isolated network (unshare(2)). Call it only while the process is
+/// single-threaded.
 ///
 /// # Errors
 /// `EPERM` without the capability SYS_ADMIN.
@@ -15,7 +15,7 @@ pub fn leave_namespaces() -> io::Result<()> {
 }
 
 /// Gives this process a user namespace of its own, in which it has all capabilities. The process's user id is not mapped into the new
-/// namespace yet. Call it while the process has one thread.
+/// namespace yet. Call this only while the process is single-threaded.
 ///
 /// # Errors
 /// As unshare(2).

@@ -1,4 +1,5 @@
-//! Limits the log size of tasks started by an earlier release. Such a task writes directly to its log file, not through the runner.
+//! Limits the size of the logs of tasks that an earlier Disco release started. Such a task writes directly to its log file, not through the
+//! runner.
 
 use super::file::LogFile;
 use crate::drivers::{helpers, wall_clock::wall_ms};

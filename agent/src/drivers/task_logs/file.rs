@@ -2,8 +2,8 @@
 //! mover adds a record to the file `times`. Such a record is called a look, and holds the time and the length at that time.
 //!
 //! Lines have no timestamps of their own. Instead, a line gets the time of the first look at which the log contained the complete line. For
-//! recent lines, this time is at most a fraction of a second too late. For older lines the error grows, because some of the older looks are
-//! deleted.
+//! recent lines, this time is at most a fraction of a second too late. For older lines it is less accurate, because some of the older looks
+//! are deleted.
 
 use crate::{
     drivers::{plain_file, process, syscall},
@@ -16,11 +16,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// How many looks are kept. When there are more, every second look of the older half is deleted.
+/// The maximum number of looks to keep. When it is reached, every other look in the older half is deleted.
 const LOOKS_MAX: usize = 1024;
 const LOOK_BYTES: usize = 16;
-/// Readers see only this many bytes at the end of the log. This is more than the size to which a log is shortened, because a log may grow a
-/// lot between two looks.
+/// Readers see at most the last `WINDOW_BYTES` of a log. The window is larger than a log's size limit, because a log may grow a lot between
+/// two looks.
 const WINDOW_BYTES: u64 = 2 * limits::TASK_LOG_BYTES_MAX;
 
 /// One record in `times`: the log's length at one time.
@@ -43,7 +43,7 @@ impl LogFile {
         LogFile { log: folder.join("log"), times: folder.join("times") }
     }
 
-    /// If the log has grown, records its new length and frees its oldest part if it is too long. Returns whether it has grown.
+    /// Returns whether the log has grown. If it has, records its new length, and shortens the log if it exceeds the size limit.
     pub fn look(&self, now_ms: u64) -> io::Result<bool> {
         let length = self.length()?;
         let (count, last) = self.last_look()?;
@@ -85,7 +85,7 @@ impl LogFile {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             file => file?.take((LOOKS_MAX * LOOK_BYTES * 2) as u64).read_to_end(&mut all)?,
         };
-        // This ignores a last look that was only partly written.
+        // `chunks_exact` ignores the last look if it was only partly written.
         Ok(all.chunks_exact(LOOK_BYTES).map(look_of).collect())
     }
 

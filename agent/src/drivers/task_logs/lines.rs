@@ -1,4 +1,4 @@
-//! Reads the logs of a service's tasks on this node line by line, and merges the lines of all tasks in time order.
+//! Reads the logs that a service's tasks have written on this node, and merges their lines in time order.
 //!
 //! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
 //! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
@@ -66,7 +66,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file takes space on the disk as long
+    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file occupies disk space for as long
     /// as it is open.
     pub fn find_new(&mut self) -> io::Result<()> {
         self.cursors.retain(|cursor| !cursor.is_over());
@@ -127,7 +127,7 @@ impl Cursor {
         let (looks, begin) = (source.looks()?, file::begin(&file)?);
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
         // Skip lines that ended before `since_ms`. A `Look` records how long the log was at a certain time. Stop at the first look at or
-        // after `since_ms`, because later looks may have earlier times again if the clock was set back.
+        // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
             // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
@@ -135,7 +135,7 @@ impl Cursor {
         Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
     }
 
-    /// Whether the log was deleted and has been read to its end. Then its unfinished last line will never get a line feed.
+    /// Whether the log was deleted and has been read to its end. If so, an unfinished last line will never get its line feed.
     fn is_over(&self) -> bool {
         self.head.is_none() && self.file.metadata().is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
     }
@@ -169,7 +169,7 @@ impl Cursor {
     fn read_more(&mut self) -> io::Result<bool> {
         let length = self.file.metadata()?.len();
         if length < self.offset {
-            // The log was emptied, because its file system cannot punch holes.
+            // The log was truncated to zero, which happens on file systems that cannot punch holes.
             (self.offset, self.piece) = (0, Vec::new());
         }
         let mut piece = vec![0; PIECE];

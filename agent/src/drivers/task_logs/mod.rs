@@ -1,7 +1,7 @@
 //! The logs of this node's tasks: one folder for each task, `<number>.<service>`, with the files `log` and `times`.
 //!
-//! The runner's mover writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten the task. The daemon
-//! keeps the newest of these logs and deletes the others.
+//! The mover (a child process of the runner) writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten
+//! the task. Of the logs of forgotten tasks, the daemon keeps the newest few and deletes the others.
 
 pub mod direct;
 pub mod file;
@@ -24,7 +24,7 @@ use std::{
     time::Duration,
 };
 
-/// Replaces the `/` of a service's full name, `blog/web`, in file names. No service name contains it.
+/// In file names, this character stands for the `/` in a full service name such as `blog/web`. No service name contains this character.
 const SLASH: char = ':';
 /// The pause between two checks for new lines while following a log: its initial value, and its maximum when no lines arrive.
 const LOOK_FIRST: Duration = Duration::from_millis(50);
@@ -98,7 +98,7 @@ impl Logs {
         Ok(logs)
     }
 
-    /// Deletes the logs of forgotten tasks, except the newest few. `known`: the tasks that are not forgotten.
+    /// Deletes the logs of forgotten tasks, except the newest few. `known` lists the tasks that the cluster still knows.
     ///
     /// # Errors
     /// The folder cannot be listed, or a log cannot be deleted.

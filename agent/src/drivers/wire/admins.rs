@@ -1,4 +1,4 @@
-//! Converts between protobuf and `model` for the list of administrators.
+//! Converts the list of administrators between protobuf and `model`.
 
 use super::refusal::refuse;
 use crate::model::{
@@ -22,8 +22,8 @@ pub fn question(issue: v1::AdminIssue) -> Result<Ask, Status> {
     Ok(Ask::Write { id, op: Op::Command(Command::AdminIssue { name: issue.name, key: PublicKey(issue.key), by }) })
 }
 
-/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. The cluster then accepts
-/// administrators' certificates without a list entry, so `unlisted_until_ms` has its maximum value.
+/// The list of administrators as the API shows it. `admins` is `None` if the cluster keeps no list yet. In that case it accepts
+/// administrators even though they are not listed, so `unlisted_until_ms` has its maximum value.
 pub fn listing(admins: Option<Admins>) -> v1::Admins {
     let Some(admins) = admins else { return v1::Admins { listed: Vec::new(), unlisted_until_ms: u64::MAX } };
     let listed = admins.listed.into_iter().map(|admin| v1::Admin {

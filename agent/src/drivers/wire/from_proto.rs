@@ -1,6 +1,6 @@
-//! Converts protobuf to `model`: requests, and the parts of other nodes' answers.
+//! Converts requests, and parts of other nodes' answers, from protobuf to `model`.
 //!
-//! Incoming data is parsed once, here. The code that the gRPC services call uses only the model's types.
+//! Incoming data is parsed once, here. The code behind the gRPC services sees only the model's types.
 
 use super::{
     projects,
@@ -112,7 +112,7 @@ fn volume(change: VolumeChange) -> Op {
 /// Converts a node's report. `from` is the node named in the caller's certificate.
 ///
 /// # Errors
-/// `denied` if the report is for another node, `invalid` if its node id cannot be parsed.
+/// `denied` if the report is for another node, `invalid` if the report's node id cannot be parsed.
 pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status> {
     let node = node_id(&request.node)?;
     if node != from {
@@ -145,7 +145,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
     })
 }
 
-/// Decodes a list of replicated records, as nodes send them to each other. Empty bytes give an empty list.
+/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to an empty list.
 ///
 /// # Errors
 /// `invalid`, naming the field.
@@ -265,7 +265,7 @@ mod tests {
             let status = write(v1::WriteRequest { client: 1, sequence: 2, op }, || unreachable!("none asks for keys"))
                 .expect_err("an invalid message is refused");
             assert_eq!(code_of(&status), "invalid");
-            assert!(status.message().contains(named), "{} names {named}", status.message());
+            assert!(status.message().contains(named), "`{}` must name {named}", status.message());
         }
         let op = Some(Wire::Destroy(v1::Destroy {}));
         let nobody = write(v1::WriteRequest { client: 0, sequence: 2, op }, || unreachable!("none asks for keys"));

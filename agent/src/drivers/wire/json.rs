@@ -134,7 +134,7 @@ pub fn image(image: &v1::PushedImage) -> Value {
     })
 }
 
-/// `name` is the full name, with the project.
+/// Converts a service to JSON. The field `name` holds the full name, including the project prefix.
 pub fn service(service: &v1::Service) -> Value {
     json!({
         "name": service.name,

@@ -1,4 +1,4 @@
-//! Converts between protobuf and `model` for everything that belongs to a project.
+//! Converts project-related messages between protobuf and `model`.
 
 use super::refusal::invalid;
 use crate::model::{

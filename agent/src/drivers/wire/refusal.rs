@@ -13,7 +13,7 @@ pub fn refuse(code: &'static str, why: impl Into<String>) -> Status {
     Status::with_metadata(grpc_code(code), why, metadata)
 }
 
-/// The refusal of a request with an invalid value in a field. The message names the field and the value.
+/// Builds the refusal for a request field that has an invalid value. The message names the field and the value.
 pub fn invalid(field: &str, value: &str) -> Status {
     let shown: String = value.chars().take(64).collect();
     refuse("invalid", format!("`{field}` cannot be `{shown}`"))
@@ -24,7 +24,7 @@ pub fn wrong_reply() -> Status {
     refuse("internal", "internal error: the answer belongs to another request")
 }
 
-/// The refusal that a node returns while it belongs to no cluster yet. The message contains the node's id.
+/// Builds the refusal that a node returns until it has joined or created a cluster. The message contains the node's id.
 pub fn unformed(node: NodeId) -> Status {
     refuse("unformed", format!("node {node} belongs to no cluster yet"))
 }
@@ -34,17 +34,17 @@ pub fn unformed_id(status: &Status) -> Option<NodeId> {
     status.message().split(' ').nth(1)?.parse().ok()
 }
 
-/// Returns the `disco-code` of a status. The result is empty if the status has no such code, which means that the transport layer created
-/// the status.
+/// Returns the `disco-code` of a status. The result is empty if the status has no such code. In that case, the status comes from the
+/// transport layer.
 pub fn code_of(status: &Status) -> &str {
     status.metadata().get(CODE).and_then(|value| value.to_str().ok()).unwrap_or("")
 }
 
-/// Metadata key for refusals of forwarded requests. It means that the request was refused only because the node that forwarded it is no
-/// longer a manager. The original caller is not at fault, and can ask another node.
+/// Metadata key for refusals of forwarded requests. If the key is present, the request was refused only because the node that forwarded it
+/// is no longer a manager. The original caller is not at fault, and can ask another node.
 const OF_FORWARDING_NODE: &str = "disco-messenger";
 
-/// Marks a refusal as concerning the forwarding node.
+/// Marks a refusal as caused by the forwarding node, not by the original caller.
 pub fn of_forwarding_node(mut status: Status) -> Status {
     status.metadata_mut().insert(OF_FORWARDING_NODE, MetadataValue::from_static("refused"));
     status

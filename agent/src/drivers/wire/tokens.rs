@@ -1,4 +1,4 @@
-//! Converts between protobuf and `model` for join tokens: the role a token grants, and the labels it allows.
+//! Converts join tokens between protobuf and `model`, including the role that a token grants and the labels that it allows.
 
 use crate::model::{
     node::Role,

@@ -30,7 +30,7 @@ pub const SPECS: &[Spec] = &[
         flags: &[
             PROVIDER,
             EJECT,
-            switch("image", "write image/ instead: files for a machine image; machines booted from it form a cluster"),
+            switch("image", "write the files for a machine image into image/ instead; machines booted from it form a cluster"),
         ],
         summary: "write the files of a new project",
         about: "Writes client.js, cluster.js, the files that they import, disco.d.ts and .gitignore. Never overwrites a file. If you
@@ -80,7 +80,7 @@ Without a terminal, --yes is not enough for this: add --take-over with the clust
         flags: &[],
         summary: "show what `disco apply` would change",
         about: "The leader runs configure(cluster) of this folder's cluster.js without changing anything.
-The exit status is 0 if there is nothing to change, 2 if there is, and 1 if the script fails or no node answers.
+The exit status is 0 if nothing would change, 2 if something would, and 1 if the script fails or no node answers.
 Before the first bootstrap, it shows what client.js would create and, on aws, the monthly price. On aws, it also shows what
 others have changed in the cluster's AWS resources.",
         parse: |_| Ok(Command::Plan),
@@ -96,7 +96,7 @@ service has failed or the script fails; a failed script changes nothing. If you 
     },
 ];
 
-/// These commands are in a separate list, because `--help` shows them after the more frequently used commands.
+/// These commands are in a separate list so that `--help` can show them after the more frequently used commands.
 pub const LAST: &[Spec] = &[
     Spec {
         words: &["backup"],

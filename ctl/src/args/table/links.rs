@@ -27,7 +27,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[],
         flags: &[],
         summary: "list the links between services",
-        about: "Shows for each node how many connections its tasks have over each link. `public` stands for the visitors of a public port.",
+        about: "For each node and link, shows the connection count of the node's tasks. `public` stands for the visitors of a public port.",
         parse: |_| Ok(Command::Link(LinkCommand::Ls)),
     },
     Spec {

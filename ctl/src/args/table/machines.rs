@@ -71,7 +71,7 @@ pub enum CaCommand {
     /// automatically.
     IssueLine {
         name: Option<String>,
-        /// The only project that the certificate's holder may apply. `None`: the holder may do everything.
+        /// If set, the certificate's holder may apply only this project. `None`: the holder may do everything.
         deploy: Option<String>,
     },
     /// Write a certificate, its key and the nodes' addresses to `.disco/` in `folder`.
@@ -171,7 +171,7 @@ cluster chooses its managers by itself; use this command only to override its ch
         operands: &[needs("NODE")],
         flags: &[],
         summary: "make a node a worker permanently",
-        about: "Another node becomes a manager instead. The exit status is 1 if no other node can.",
+        about: "Another node becomes a manager instead. The exit status is 1 if no other node can become one.",
         parse: |w| Ok(Command::Node(NodeCommand::Prefer { node: w.required(0), role: Role::Worker })),
     },
     Spec {
@@ -185,10 +185,10 @@ cluster chooses its managers by itself; use this command only to override its ch
     Spec {
         words: &["recover"],
         operands: &[],
-        flags: &[valued("consent", "CLUSTER", "the cluster's name, to confirm that the lost managers never come back")],
+        flags: &[valued("consent", "CLUSTER", "the cluster's name, to confirm that the lost managers will never come back")],
         summary: "continue after most managers were lost permanently",
         about: "The manager with the newest log continues alone. The lost managers are removed, and data that only they had is lost.
-Asks you to confirm the loss, unless the provider confirms it. If some managers are only stopped, start them instead.",
+Asks you to confirm that they are lost, unless the provider confirms it. If some managers are only stopped, start them instead.",
         parse: |w| Ok(Command::Recover { consent: w.value("consent").map(str::to_owned) }),
     },
     Spec {
@@ -208,7 +208,7 @@ Asks you to confirm the loss, unless the provider confirms it. If some managers 
         ],
         summary: "give an administrator's certificate to another person or folder",
         about: "With `-` as DIR, prints one line for `disco connect` on another machine.
-Writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
+Otherwise writes an administrator's certificate, its key and the nodes' addresses into DIR/.disco. Hand the folder to a colleague,
 or copy it to another machine: `disco --dir DIR status`. Keep it as secret as a password. Run this command again if a
 folder's certificate became invalid through `disco ca rotate`, or expired after a year without use.
 On a manager, --socket DATA_DIR/control.sock needs no certificate.",
@@ -256,7 +256,7 @@ run the command again. Existing join tokens become invalid.",
 `disco bootstrap` would install. The nodes try it one after the other, the leader last; tasks keep running. A node returns to
 its previous program if the new one crashes, hangs, finds no leader or computes a different state. Then the upgrade stops; run
 it again to continue. For an hour after the last node is upgraded, `--back` is possible, because the cluster does not use new
-features yet. --finish ends this hour at once.",
+features yet. --finish skips the rest of that hour.",
         parse: upgrade,
     },
     Spec {

@@ -1,8 +1,8 @@
 //! The table of all commands. Add a command to the table only after it is implemented and works.
 //!
-//! Each file in this folder covers one topic. It has the table rows of that topic's commands, the types that the parser returns for them,
-//! and tests. This file has the order of the commands in `--help`, the flags that several commands share, and the functions that find a
-//! command.
+//! Each file in this folder covers one topic. It has the table rows for that topic's commands, the types that the parser returns for them,
+//! and tests. `mod.rs` itself defines the order of the commands in `--help`, the flags that several commands share, and the functions that
+//! find a command.
 
 mod folder;
 mod images;
@@ -30,8 +30,8 @@ use std::net::SocketAddr;
 /// A row of the table: one command.
 pub type Spec = spec::Spec<Command>;
 
-/// A command with its operands and flags. Commands that begin with the same word, like `node ls` and `node rm`, share an enum, which is in
-/// the file with their rows.
+/// A command with its operands and flags. Commands that begin with the same word, like `node ls` and `node rm`, share an enum. That enum is
+/// defined in the same file as their rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// The words typed before `--help`. Empty: help for all commands.
@@ -70,7 +70,7 @@ pub enum Command {
     UpgradeFinish {
         yes: bool,
     },
-    /// `consent`: the cluster's name. The user types it to confirm that the lost managers never come back.
+    /// `consent`: the cluster's name. The user types it to confirm that the lost managers will never come back.
     Recover {
         consent: Option<String>,
     },
@@ -248,7 +248,7 @@ pub fn find(words: &[String]) -> Option<&'static Spec> {
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
 }
 
-/// Whether these words are the beginning of longer commands, as `node` is.
+/// Whether these words are a prefix of longer commands. For example, `node` is a prefix of `node ls`.
 pub fn is_group(words: &[String]) -> bool {
     commands().any(|s| s.words.len() > words.len() && s.words.iter().zip(words).all(|(a, b)| a == b))
 }
@@ -262,7 +262,7 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
     flags(spec).find(|f| is(f))
 }
 
-/// The error for words that do not name a command. If a command is similar, the hint suggests it.
+/// The error for words that do not name a command. If there is a similar command, the hint suggests it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
     let failure = Failure::error(format!("there is no command `{all}`"));

@@ -22,7 +22,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[],
         flags: &[STALE],
         summary: "list the projects that share the cluster",
-        about: "`/` is the first project. It belongs to the folder that created the cluster, whose cluster.js names no project.",
+        about: "`/` is the first project. It belongs to the folder that created the cluster. That folder's cluster.js names no project.",
         parse: |w| Ok(Command::Project(ProjectCommand::Ls { stale: w.switch("stale") })),
     },
     Spec {

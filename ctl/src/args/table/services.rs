@@ -29,7 +29,7 @@ pub enum ServiceCommand {
         name: String,
         wait: bool,
     },
-    /// `name`: `None` for all services of the project.
+    /// If `name` is `None`, all services of the project are updated.
     Update {
         name: Option<String>,
         wait: bool,
@@ -76,7 +76,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[needs("SERVICE")],
         flags: &[STALE],
         summary: "show a service and its tasks",
-        about: "SERVICE is the name of a service in this folder's project. For a service of another project, put the project before it:
+        about: "SERVICE is the name of a service in this folder's project. For a service of another project, add the project as a prefix:
 `blog/web`. `/web` is a service of the first project (the folder that created the cluster). This applies to all commands for services.",
         parse: |w| Ok(Command::Service(ServiceCommand::Inspect { name: w.required(0), stale: w.switch("stale") })),
     },
@@ -101,7 +101,7 @@ pub const SPECS: &[Spec] = &[
         operands: &[may_have("SERVICE")],
         flags: &[switch("all", "all services of the project"), NO_WAIT],
         summary: "run the newest version of a service's image",
-        about: "From time to time, a name like `nginx:1` is moved to a newer image. This command replaces the tasks of SERVICE if its
+        about: "From time to time, a tag like `nginx:1` is updated to a newer image. This command replaces the tasks of SERVICE if its
 image has a newer version, and changes nothing else. `disco apply` does the same for all services.",
         parse: update,
     },

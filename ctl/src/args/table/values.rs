@@ -76,7 +76,7 @@ pub const SPECS: &[Spec] = &[
         flags: &[],
         summary: "set a secret, like a password, for the services that name it",
         about: "Asks for the value on a terminal. Otherwise reads it from standard input, and drops the trailing newline.
-cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it restart one task after the other.
+cluster.js uses it as `env: { PASSWORD: secret(\"NAME\") }`. Services that use it are restarted, one task at a time.
 No command shows the value.
 The login for an image registry is a secret, too: `disco secret set registry/ghcr.io`, with USER:PASSWORD as the value.",
         parse: |w| Ok(Command::Secret(SecretCommand::Set(w.required(0)))),

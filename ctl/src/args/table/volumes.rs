@@ -79,7 +79,7 @@ pub const SPECS: &[Spec] = &[
         about: "disco volume import data ./data
 disco volume import data docker:app_data
 
-Do this before the first start of the service that uses the volume, and stop the program that used the data before.
+First stop the program that has used the data so far. Import the data before the volume's service starts for the first time.
 Owners (as numbers), modes, links and extended attributes stay the same. To read files of other users, run this as root.",
         parse: |w| {
             let node = w.value("node").map(str::to_owned);
@@ -91,8 +91,8 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "give up a volume; its data is deleted after 7 days",
-        about: "A service that uses it starts again with an empty one. The cluster never removes a node with volumes, and never ends
-its machine, until you give up these volumes. Until its data is deleted, `disco volume restore` brings a volume back.
+        about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
+its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data exists.
 To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
     },
@@ -100,7 +100,7 @@ To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `dis
         words: &["volume", "restore"],
         operands: &[needs("NAME")],
         flags: &[
-            valued("to", "NODE", "the node that gets the copy (default: the volume's node; if it is lost, the one with the copy)"),
+            valued("to", "NODE", "the node that gets the copy (default: the volume's node; if that node is lost, the one with the copy)"),
             valued("as", "NEW", "restore the copy as a separate volume with this name"),
             valued("at", "TIME", "use the last copy made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
             valued("from", "FOLDER", "use the files in a local folder instead of a copy"),
@@ -127,7 +127,7 @@ To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `dis
         flags: &[YES],
         summary: "move a volume and its services to another node",
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
-The cluster completes the move even if you interrupt this command. To cancel it, name the node that the volume is on.
+The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
     },
@@ -152,7 +152,7 @@ If the move fails, the services continue on the old node. If it succeeds, the ol
         operands: &[needs("NAME")],
         flags: &[valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)")],
         summary: "copy a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that all files fit together.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
+        about: "The services that use the volume are paused for a moment, so that the copied files are consistent.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Backup { name: w.required(0), to: w.value("to").map(str::to_owned) })),
     },
 ];

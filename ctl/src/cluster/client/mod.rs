@@ -28,13 +28,13 @@ use tonic::{Code, Response, Status};
 /// Time limit for one attempt at one address. Without this limit, a node that hangs would use up the time for all other addresses.
 const ATTEMPT_MAX: Duration = Duration::from_secs(4);
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// Maximum pause between two attempts. It is short, because the client usually waits for an election, and a request costs little.
+/// Maximum pause between two attempts. It is kept short, because the client is usually waiting for an election, and a request is cheap.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
 /// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimits {
-    /// The time limit if a node answers, even if the answer is only "busy" or "no leader now".
+    /// The time limit that applies once a node has answered, even if the answer is only "busy" or "no leader now".
     pub answered: Duration,
     /// The time limit if no node can be reached.
     pub unreached: Duration,
@@ -98,11 +98,11 @@ impl Remedy {
                  `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager"
             }
             Remedy::Managers => {
-                "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into it: run it \
+                "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into DIR: run it \
                  in a folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
                  .disco/managers, and `disco` trusts the first manager of the cluster that answers"
             }
-            Remedy::OtherSocket => "--socket must name the control.sock of a running discod; for most commands, of a manager",
+            Remedy::OtherSocket => "--socket must name the control.sock of a running discod; most commands need a manager",
         }
     }
 }
@@ -133,7 +133,7 @@ impl CallError {
     }
 }
 
-/// The managers that a manager's status lists.
+/// The managers listed in a status reply.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Roster {
     pub ids: Vec<NodeId>,
@@ -143,7 +143,7 @@ pub struct Roster {
 
 impl Roster {
     /// Lists the managers in `status`. Raft learners count as managers, too, because each member of the Raft group has the cluster's keys.
-    /// If the node that answered knows no leader, its list of managers may be out of date, so the result is empty.
+    /// The result is empty if the node that answered knows no leader, because that node's list may be out of date.
     pub fn of(status: &v1::Status) -> Roster {
         let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.member != 0 && !node.address.is_empty()).collect();
         if status.leader.is_none() {
@@ -157,7 +157,7 @@ impl Roster {
     }
 }
 
-/// The addresses in the same order, without empty and repeated ones.
+/// Removes empty and duplicate addresses, and keeps the order of the others.
 pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     addresses.into_iter().filter(|address| !address.is_empty() && seen.insert(address.clone())).collect()
@@ -166,8 +166,8 @@ pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
 /// The addresses at which a client outside the provider's network reaches these managers. `None`: the leader does not know all of these
 /// addresses yet.
 ///
-/// The list also contains the cluster's public address, even if that address is attached to a worker now, because it is the only address
-/// that never changes.
+/// The cluster's public address is the only address that never changes. So the list includes it too, even if it is currently attached to a
+/// worker.
 fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
     let of_managers: Option<Vec<String>> = managers.iter().map(|id| status.public_node_addresses.get(&id.to_string()).cloned()).collect();
     let lacks_own = status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
@@ -195,7 +195,7 @@ pub struct Client {
     time_limits: TimeLimits,
     client: u64,
     sequence: u64,
-    /// Whether to ignore the addresses that nodes advertise, because this machine cannot reach them.
+    /// True if this machine cannot reach the addresses that nodes advertise. The client then ignores those addresses.
     outside: bool,
 }
 
@@ -300,7 +300,7 @@ impl Client {
         }
     }
 
-    /// Replaces the cluster's addresses. Connections to addresses that remain are kept.
+    /// Replaces the list of addresses. If an address is in both the old and the new list, its connection is kept.
     pub fn reach(&mut self, addresses: &[String]) {
         let Key::Certificate(trust, managers) = &self.key else { return };
         let last_good = self.endpoints.get(self.good).map(|known| known.address.clone());

@@ -29,7 +29,7 @@ impl Client {
     }
 
     /// Checks that the cluster supports several projects. Skips the check if `project` is the first project. An older release would ignore
-    /// the project in some requests, and apply them to its only project. So call this function before sending such a request.
+    /// the project in some requests, and apply those requests to its only project. So call this function before sending one.
     ///
     /// # Errors
     /// The cluster knows only one project, or no node answers.

@@ -66,7 +66,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
     }
 
-    /// Sends the content of a backup to a new cluster, which will have `nodes` nodes. The client can repeat the request.
+    /// Sends the content of a backup to a new cluster. `nodes` is the size that the cluster shall have. The request is safe to repeat.
     pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
         let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
@@ -121,7 +121,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await
     }
 
-    /// Asks which image the service's image name currently refers to in the registry.
+    /// Asks a node to resolve the service's image name in the registry, to find the newest image with that name.
     pub async fn newest_image(&mut self, service: &str) -> Result<v1::NewestImageReply, CallError> {
         self.call_for(REGISTRY_MAX, worth_another_try, |mut grpc| {
             let request = slow(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
@@ -136,8 +136,8 @@ impl Client {
         start: v1::ExecStart,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        // The program may already be running when the connection breaks. So repeat the request only if the node has certainly not started
-        // it.
+        // The program may already be running when the connection breaks. So repeat the request only if it is certain that the node has
+        // not started the program.
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
             let first = stream::once(v1::exec_input::Input::Start(start.clone()));
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
@@ -207,7 +207,7 @@ impl Client {
 
     /// Asks which program a node runs, or tells the node to take a step of an upgrade.
     pub async fn program(&mut self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, CallError> {
-        // `look` only reads and is quick. Before other steps, a manager may have to send a program to the node.
+        // The step `look` only reads, so it is quick. Before any other step, a manager may have to send a program to the node.
         let limit = if asked.step == "look" { ATTEMPT_MAX } else { PROGRAM_MAX };
         self.call_for(limit, worth_another_try, |mut grpc| {
             let request = slow(asked.clone(), limit);
@@ -217,7 +217,7 @@ impl Client {
     }
 
     /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator. `deploy`: if set,
-    /// the certificate's holder may only plan and apply this project.
+    /// the certificate's holder may plan and apply this project, and nothing else.
     pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, deploy: Option<&Project>) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (name, deploy) = (name.to_owned(), deploy.map(|project| project.name().to_owned()));

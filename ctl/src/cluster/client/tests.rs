@@ -23,13 +23,13 @@ pub struct FalseNode {
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
-    /// One list for each watch stream, with the statuses that the stream sends, in order. After a `None`, the stream stays open and sends
+    /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream stays open and sends
     /// nothing. Without a `None`, the stream ends after the last status.
     pub streams: Arc<Mutex<VecDeque<Vec<Option<v1::Status>>>>>,
     /// If set, the node signs administrators' certificates with this CA.
     pub authority: Arc<Mutex<Option<Authority>>>,
-    /// The node is a worker that asks a manager to sign its callers' keys, as if the callers were joining nodes. So the certificates are
-    /// for nodes, not for administrators.
+    /// If true, simulates a worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes. The
+    /// resulting certificates are for nodes, not for administrators.
     signs_as_joiner: bool,
 }
 
@@ -128,7 +128,7 @@ fn status_reply(status: Option<v1::Status>) -> v1::ReadReply {
     v1::ReadReply { index: 1, result: status.map(v1::read_reply::Result::Status) }
 }
 
-/// A refusal with a `disco-code`, which tells programs the reason.
+/// A refusal with a `disco-code`, the machine-readable reason.
 fn coded(status: Status, code: &'static str) -> Status {
     let mut status = status;
     status.metadata_mut().insert("disco-code", code.parse().unwrap());
@@ -196,7 +196,7 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
     enum Is {
         Manager,
         Worker,
-        /// A worker that asks a manager to sign its callers' keys, as if the callers were joining nodes.
+        /// A worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes.
         Forger,
         /// A manager of an earlier release, whose certificate does not say that it is a manager.
         Older,
@@ -247,7 +247,7 @@ fn managers_are_learned_from_a_node_with_a_leader() {
     let nodes = vec![node("a", 1, "lost", false), node("b", 3, "ready", false), node("c", 2, "ready", true), node("d", 0, "ready", false)];
     let status = v1::Status { leader: Some("c".repeat(16)), nodes, ..Default::default() };
     let roster = Roster::of(&status);
-    assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner counts as a manager, a worker does not");
+    assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner must count as a manager, a worker must not");
     assert_eq!(roster.ids.len(), 3);
     assert_eq!(Roster::of(&v1::Status { leader: None, ..status }), Roster::default());
 }
@@ -280,7 +280,7 @@ fn an_expression_is_evaluated_only_once_even_if_the_answer_is_lost() {
         let error = client
             .eval(v1::EvalRequest { expression: "1 + 1".into(), ..Default::default() })
             .await
-            .expect_err("the node may have evaluated the expression");
+            .expect_err("an expression that may have been evaluated must not be sent again");
         assert_eq!(error.failure("cannot evaluate").in_one_line(), "cannot evaluate: this node is no longer the leader; ask again");
         assert_eq!(node.scripted.lock().unwrap().len(), 1);
     });
@@ -344,7 +344,7 @@ fn if_no_node_answers_the_error_names_every_address_and_reason() {
         assert_eq!(
             text,
             format!(
-                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must name the control.sock of a running discod; for most commands, of a manager\n"
+                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must name the control.sock of a running discod; most commands need a manager\n"
             )
         );
     });

@@ -23,7 +23,7 @@ impl HistoryFile {
         HistoryFile { path: state.map(|state| state.join("disco/history")) }
     }
 
-    /// The lines in the file, oldest first. If there are too many, the file keeps only the newer half.
+    /// The lines in the file, oldest first. If there are too many, this function also shortens the file to at most the newer half.
     pub fn lines(&mut self) -> Vec<String> {
         let Some(path) = &self.path else { return Vec::new() };
         let mut text = String::new();
@@ -40,8 +40,8 @@ impl HistoryFile {
         lines
     }
 
-    /// Writes the line at once, so that concurrent sessions do not lose each other's lines. As in bash (`HISTCONTROL=ignorespace`), a line
-    /// that begins with a space is not kept.
+    /// Writes the line to the file immediately, so that concurrent sessions do not lose each other's lines. As in bash
+    /// (`HISTCONTROL=ignorespace`), a line that begins with a space is not kept.
     pub fn add(&mut self, line: &str) {
         if line.starts_with(' ') {
             return;

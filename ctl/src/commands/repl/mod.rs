@@ -1,6 +1,7 @@
 //! `disco repl`: evaluates expressions line by line, with history and completion.
 //!
-//! Reading a line blocks the thread. So a separate thread reads the lines, and the connection to the cluster stays alive meanwhile.
+//! Reading a line blocks the thread. A separate thread therefore reads the lines, so that the connection to the cluster stays alive
+//! meanwhile.
 
 mod complete;
 mod history;
@@ -63,7 +64,7 @@ pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     }
 }
 
-/// Evaluates the lines of standard input until it ends. Exits with 1 if one of them failed.
+/// Evaluates each line of standard input, up to the end of the input. Exits with 1 if any line failed.
 async fn batch(mut session: ClusterSession, project: &Project) -> Result<Exit, Failure> {
     let (mut exit, mut variables) = (Exit::Done, Variables::default());
     loop {
@@ -86,7 +87,7 @@ async fn batch(mut session: ClusterSession, project: &Project) -> Result<Exit, F
     }
 }
 
-/// Evaluates a line, and prints its value or its error. Returns whether there was no error.
+/// Evaluates a line, and prints its value or its error. Returns `true` if the line was evaluated without an error.
 async fn answer(session: &mut ClusterSession, project: &Project, variables: &mut Variables, line: &str) -> Result<bool, Failure> {
     let asked = variables.ask(line);
     let evaluated = evaluate(&mut session.client, project, &asked.text).await;

@@ -33,7 +33,7 @@ pub struct Asked {
     /// The variables that the line declares or changes. If there are none, the leader answers with the line's value. Otherwise the leader
     /// answers with the values of these variables.
     names: Vec<String>,
-    /// The line is an assignment, which has a value.
+    /// Whether the line is an assignment. Unlike a declaration, an assignment has a value to print.
     assigns: bool,
 }
 

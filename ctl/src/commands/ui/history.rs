@@ -4,7 +4,7 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::collections::{BTreeMap, VecDeque};
 
-/// How long the page shows a point. With one point every two seconds, that makes 1800 points.
+/// How long the page shows a point. At one point every two seconds, the history holds 1800 points.
 const KEPT_MS: u64 = 3_600_000;
 
 #[derive(Default)]
@@ -12,7 +12,7 @@ pub struct History {
     points: VecDeque<Point>,
     /// For each link of each node, the number of connections in the node's last answer.
     connections: Counters<3>,
-    /// The same for the requests of each public service.
+    /// Likewise, the number of requests to each public service on each node.
     requests: Counters<2>,
 }
 
@@ -20,8 +20,8 @@ pub struct History {
 struct Counters<const N: usize>(BTreeMap<[String; N], u64>);
 
 impl<const N: usize> Counters<N> {
-    /// How much a counter has grown. After a restart, a node counts from 0 again. For the first reading of a counter, the result is 0,
-    /// because that reading covers the time before `disco ui` started.
+    /// Returns how much a counter has grown since its previous reading. After a restart, a node counts from 0 again. For the first reading
+    /// of a counter, the result is 0, because that reading covers the time before `disco ui` started.
     fn growth(&mut self, key: [&String; N], count: u64) -> u64 {
         let before = self.0.insert(key.map(String::clone), count).unwrap_or(count);
         count.checked_sub(before).unwrap_or(count)

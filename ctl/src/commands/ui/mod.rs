@@ -89,7 +89,7 @@ impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
         let now = top::Times::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
-        // A node's processor use is the difference between two measurements, so the first one yields no value.
+        // A node's processor use is the difference between two measurements, so the first measurement yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
         let before = before.unwrap_or_else(|| top::Times::of(&usage));
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
@@ -107,7 +107,7 @@ impl Cluster {
 }
 
 struct Ui {
-    /// The part of the address that other users do not know.
+    /// The random part of the URL, which other users of this machine do not know.
     secret: String,
     nonce: String,
     context: Context,

@@ -1,8 +1,8 @@
 //! `disco upgrade`: replaces the program of the nodes (`discod`), one node after the other.
 //!
 //! Workers come first and the leader last. Each node runs the new program on trial, and this command confirms to the node that the program
-//! works. Without a confirmation the node returns to its old program by itself (`node.rs`). Then the upgrade stops, and all other nodes
-//! keep their current program. After an interruption, run the command again to resume.
+//! works. Without a confirmation the node returns to its old program by itself (`node.rs`). In that case the upgrade stops, and all other
+//! nodes keep their current program. After an interruption, run the command again to resume.
 //!
 //! On machines where Disco is installed as a system service, the runner (the process that runs the tasks) belongs to root. The runner's
 //! program is replaced at the end (`runner.rs`).
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 use tonic::Code;
 
 const WHAT: &str = "cannot upgrade the cluster";
-/// After this time every reachable node has told the leader which build it runs.
+/// How long it takes, at most, until every reachable node has told the leader which build it runs.
 const REPORTED_WITHIN: Duration = Duration::from_secs(5);
 
 /// A node, and the program that it must run.
@@ -43,7 +43,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let progress = Progress::new(session.out);
     let mut programs = Programs::new(&session, &wish);
     let (mut steps, mut seen) = (Vec::new(), Vec::new());
-    // A node that does not accept connections must not block the upgrade of the others. Such a node may run an older release, which cannot
+    // A node that does not accept connections must not block the upgrade of the others. Such a node might run an older release that cannot
     // connect to a manager to receive the upgrade's requests.
     let mut skipped = Vec::new();
     let mut skip = |node: &v1::Node, failure: Failure| {
@@ -57,8 +57,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
             Err(failure) => return Err(failure),
         }
     }
-    // Begin with a node that is on trial: its trial may end at any moment, and then the node restarts. No other node may be down at that
-    // time.
+    // Begin with a node that is on trial: its trial may end at any moment, and then the node restarts. The upgrade must not have another
+    // node down at that time.
     seen.sort_by_key(|(_, runs)| !runs.on_trial);
     let mut ended = 0;
     let mut wanted = Vec::new();
@@ -71,8 +71,8 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
                 ended += 1;
                 continue;
             }
-            // An upgrade has stopped halfway: this node was never upgraded. It still runs the old program, which the other nodes are now
-            // going back to.
+            // An earlier upgrade stopped halfway, before it reached this node. The node still runs the old program, which the other nodes
+            // are now going back to.
             true if befores.contains(&runs.sha256) => {
                 progress.line(format!("{} already runs the previous program", node.name));
                 wanted.push(runner::Wanted { node: node.clone(), sha256: runs.sha256, program: None });
@@ -99,7 +99,7 @@ pub async fn run(mut session: ClusterSession, wish: Upgrade) -> Result<Exit, Fai
     let mut done = 0;
     for step in &steps {
         match replace(&mut session.client, &progress, &step.node, &step.target, within).await {
-            Ok(why) => (not_compared, done) = (why, done + 1),
+            Ok(why) => (not_compared, done) = (why.or(not_compared), done + 1),
             Err(failure) if step.node.cannot_be_called => skip(&step.node, failure),
             Err(failure) if done == 0 => return Err(failure.hint("nothing else was changed")),
             Err(failure) => {

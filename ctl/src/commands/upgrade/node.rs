@@ -18,9 +18,9 @@ use tonic::Code;
 const LOOK: Duration = Duration::from_millis(100);
 /// The time limits for one request to a node that may be restarting.
 const TIME_LIMITS: TimeLimits = TimeLimits { answered: Duration::from_secs(2), unreached: Duration::from_secs(2) };
-/// How long a node may take to return to its old program after the trial has ended.
+/// How long to wait for a node to return to its old program after the trial has ended.
 const RETURN_MAX: Duration = Duration::from_secs(60);
-/// After this time the node has reported its tasks to the leader.
+/// How long a node needs to report its tasks to the leader.
 const TASKS_TOLD: Duration = Duration::from_millis(1500);
 
 /// The program that a node must run.
@@ -32,7 +32,7 @@ pub struct Target {
     pub returns: bool,
 }
 
-/// Asks a node which program it runs. The reply also says whether the manager that answers has the program `sha256`.
+/// Asks a node which program it runs. The reply also says whether the manager that `client` is connected to has the program `sha256`.
 pub async fn look(client: &mut Client, node: &v1::Node, sha256: &str) -> Result<v1::ProgramReply, Failure> {
     ask(client, node, "look", sha256).await.map_err(|error| refused(node, error))
 }
@@ -44,7 +44,7 @@ fn refused(node: &v1::Node, error: CallError) -> Failure {
             node.name
         ))
         .hint(
-            "replace discod on each node by hand, the leader last, or by `disco bootstrap` with the new disco; later upgrades need neither",
+            "replace discod by hand on each node (the leader last), or run `disco bootstrap` with the new disco; this is needed only once",
         ),
         other => other.failure(format!("cannot ask {} which program it runs", node.name)),
     }
@@ -56,7 +56,7 @@ async fn ask(client: &mut Client, node: &v1::Node, step: &str, sha256: &str) -> 
 }
 
 /// Starts a trial of a program on a node, and sends a confirmation if the program works. If the node's state could not be compared with
-/// another manager's, returns the reason.
+/// another manager's, the `Ok` value holds the reason.
 ///
 /// # Errors
 /// The program does not work, or the node cannot be asked.
@@ -144,7 +144,8 @@ async fn start_trial(client: &mut Client, node: &v1::Node, target: &Target, with
     answered.map(drop).map_err(|e| e.failure(format!("{} does not accept the program", node.name)))
 }
 
-/// Sends the program to the manager that answers, if this manager does not have it. Returns whether the program was missing.
+/// Sends the program to the manager that `client` is connected to, unless that manager already has it. Returns whether the program was
+/// missing.
 async fn send_missing(client: &mut Client, node: &v1::Node, target: &Target) -> Result<bool, Failure> {
     let Some(program) = &target.program else { return Ok(false) };
     if look(client, node, &target.sha256).await?.manager_has {
@@ -173,7 +174,7 @@ async fn check_program(
     let not_compared = compare_states(client, node, until).await?;
     async_io::Timer::at(followed + TASKS_TOLD).await;
     let Ok(status) = client.status(false).await else { return Err(Verdict::Fails("the cluster does not answer any more".into())) };
-    // Ignore tasks that the cluster no longer wants on this node, because they end even if the program works.
+    // Ignore tasks that the cluster no longer wants on this node, because they would end even with a working program.
     let mut wanted = status.services.iter().flat_map(|service| &service.tasks).filter(|task| task.node == node.id && task.wanted);
     match wanted.find(|task| tasks.get(&task.id).is_some_and(|pid| task.pid != *pid)) {
         Some(task) => Err(Verdict::Fails(format!("the process of task {} ended", task.id))),
@@ -198,8 +199,8 @@ async fn until_it_leads_or_follows(client: &mut Client, node: &v1::Node, target:
     }
 }
 
-/// Checks that this node and another manager compute the same state from the same log. If the states cannot be compared, returns the
-/// reason.
+/// Checks that this node and another manager compute the same state from the same log. If the states cannot be compared, the `Ok` value
+/// holds the reason.
 async fn compare_states(client: &mut Client, node: &v1::Node, until: Instant) -> Result<Option<String>, Verdict> {
     let Ok(status) = client.status(false).await else { return Err(Verdict::Fails("the cluster does not answer any more".into())) };
     let is_manager = |other: &&v1::Node| other.member != 0 && other.state == "ready";

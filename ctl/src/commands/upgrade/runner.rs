@@ -1,7 +1,7 @@
-//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root may replace its program.
+//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root is allowed to replace the runner's program.
 //!
-//! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the
-//! machines, as it did when it installed them.
+//! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the machines, as
+//! it did when it installed the nodes.
 
 use super::{ClusterSession, look};
 use crate::folder::programs::Program;
@@ -24,7 +24,7 @@ pub struct Wanted {
 /// Upgrades each runner that belongs to root and does not run the wanted program yet. If that fails on a node, continues with the others.
 ///
 /// # Errors
-/// The program was not replaced everywhere.
+/// The program could not be replaced on at least one node.
 pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Vec<Wanted>) -> Result<(), Failure> {
     let mut old = Vec::new();
     for wanted in wanted {

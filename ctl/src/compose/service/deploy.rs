@@ -47,8 +47,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     copies(service)
 }
 
-/// Fails if a service with a named volume has several copies: the volume is on one node, and only one task may write to it. If the service
-/// has only one copy, sets the host name of that copy to the service's name.
+/// Fails if a service with a named volume has several copies: the volume is on one node, and only one task is allowed to write to it. If
+/// the service has only one copy, sets the host name of that copy to the service's name.
 fn copies(service: &mut Service) -> Result<(), String> {
     let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
     let volume = service.options.get("volumes").and_then(|volumes| {
@@ -135,7 +135,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     let known = ["parallelism", "order", "failure_action", "delay", "monitor", "max_failure_ratio"];
     for (field, value) in node.fields(&known)?.into_iter().filter(|(_, value)| !value.is_null()) {
         match field {
-            // 0: all at once.
+            // In Compose, 0 means that all copies are updated at once.
             "parallelism" => _ = update.insert("parallel".into(), json!(Some(value.number::<u32>()?).filter(|n| *n > 0).unwrap_or(1024))),
             "order" => _ = update.insert("order".into(), json!(value.string()?)),
             "failure_action" if value.string()? == "rollback" => _ = update.insert("rollback".into(), json!(true)),
@@ -149,7 +149,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// Converts constraints on node labels, like `node.labels.disk == ssd`, which decide where a service may run.
+/// Converts constraints like `node.labels.disk == ssd`, which restrict a service to nodes with certain labels.
 fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {

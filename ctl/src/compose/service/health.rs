@@ -62,7 +62,7 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
 }
 
 /// A check's command is visible to all users of the cluster. So if the command contains private values, the whole command becomes a secret.
-/// The container gets that secret in an environment variable, and the check runs the variable's content.
+/// The container gets that secret in an environment variable, and the check runs the variable's content as a shell command.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();

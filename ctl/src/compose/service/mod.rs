@@ -1,6 +1,6 @@
 //! Converts a Compose service into a Disco service declaration. Each file in this folder handles one group of fields.
 //!
-//! `FIELDS` has every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
+//! `FIELDS` lists every field of the Compose specification, so no field is ignored by mistake. An unsupported field is an error if the
 //! service would not work without it. If the service would still work, but differently, the field causes only a warning.
 
 mod container;
@@ -131,7 +131,7 @@ pub struct Shared<'a> {
     /// The absolute path of the project folder.
     pub project: &'a Path,
     pub stack: &'a str,
-    /// The whole file, for its volumes, networks, secrets and configs.
+    /// The whole file, in which services look up volumes, networks, secrets and configs.
     pub top: &'a Map,
     pub variables: &'a Variables,
     pub read: ReadText<'a>,
@@ -171,7 +171,7 @@ pub struct Network {
 }
 
 /// # Errors
-/// A field is wrong or refused. The message names file and line.
+/// A field is invalid or refused. The message names the file and line.
 pub fn declare<'a>(shared: &'a Shared<'a>, entry: &'a Entry) -> Result<Service<'a>, String> {
     let Value::Map(fields) = &entry.value.value else {
         return Err(entry.place.error(format!("the service `{}` needs fields like `image`", entry.name)));

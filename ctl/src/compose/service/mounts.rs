@@ -32,7 +32,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let source = match &*mount.source {
             path if path.ends_with("/docker.sock") || path.ends_with("/podman.sock") => {
-                return Err(item.place.error(format!("`{}` cannot have {path}: {NO_DOCKER}", service.name)));
+                return Err(item.place.error(format!("`{}` cannot mount {path}: {NO_DOCKER}", service.name)));
             }
             path if is_path => service.path(path, &item.place)?,
             "" => format!("{}-{}{}", service.shared.stack, service.name, plain_name(&mount.target)),
@@ -173,7 +173,7 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>
     }
 }
 
-/// A secret or configuration: its path in the container, and its content.
+/// Returns the path in the container and the content of a secret or configuration.
 fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
     let (mut source, mut target) = (String::new(), None);
     match &item.value {

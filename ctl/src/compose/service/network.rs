@@ -1,4 +1,4 @@
-//! The networks of a service, its names, and the services that it waits for.
+//! A service's networks, its host names, and the services that it waits for.
 
 use super::{Network, Service};
 use crate::compose::yaml::{Entry, Map, Node, Place, Value};
@@ -181,7 +181,7 @@ fn condition(node: &Node) -> Result<&'static str, String> {
     }
 }
 
-/// Refuses the name of a service that does not exist, or whose profiles are not active.
+/// Fails if the service `name` does not exist, or if none of its profiles is active.
 fn must_run(service: &Service, name: &str, place: &Place) -> Result<(), String> {
     if service.shared.active.iter().any(|active| active == name) {
         return Ok(());

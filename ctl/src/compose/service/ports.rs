@@ -11,7 +11,7 @@ struct Published<'a> {
     place: &'a Place,
     /// The ports inside the container.
     inside: RangeInclusive<u16>,
-    /// The ports of the node. `None`: the node chooses.
+    /// The ports on the node. `None`: the node chooses them.
     outside: Option<RangeInclusive<u16>>,
     address: Option<String>,
     is_udp: bool,
@@ -30,7 +30,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         });
         match address.transpose()? {
             Some(address) if address.is_loopback() => {
-                let why = format!("only programs on the node could use port {}, so it is not published", entry.inside.start());
+                let why = format!("port {} is not published, because only programs on the node could use it", entry.inside.start());
                 service.shared.notes.warn(entry.place, why);
                 continue;
             }

@@ -18,8 +18,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             match (pair.value, service.shared.variables.get(&pair.name)) {
                 (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
                 (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes its value from the variables that `disco` knows. In this case there is no such variable,
-                // so the container does not get it.
+                // An entry without a value takes its value from the variables that `disco` knows. Here `disco` knows no variable of that
+                // name, so the container does not get one.
                 (None, None) => environment.remove(&pair.name),
             };
         }
@@ -79,7 +79,7 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     let Shared { secrets, variables, .. } = service.shared;
     let word = |(at, word): (usize, &Text)| {
         let name = format!("{}-{option}-{at}", service.name);
-        // `disco` may have split the value of a variable into several words. Then each word needs a secret of its own.
+        // `disco` may have split the value of a variable into several words. In that case, each word needs a secret of its own.
         match word.variable() {
             Some(variable) if variables.get(variable) != Some(&word.text) => secrets.keep(&name, service.name, &word.text),
             _ => secrets.value(word, service.name, &format!("{option}-{at}")),

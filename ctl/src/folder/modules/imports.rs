@@ -1,7 +1,7 @@
 //! Finds the modules that a source text imports, without running it or parsing all of it.
 //!
-//! The search misses an `import(name)` whose argument is computed at run time. If `disco` has not sent the module for another reason, the
-//! import fails on the leader, with an error that names the module.
+//! The search misses an `import(name)` whose argument is computed at run time. Unless `disco` sends that module anyway, the import fails on
+//! the leader, with an error that names the module.
 
 use super::tokens::{Token, Tokens};
 

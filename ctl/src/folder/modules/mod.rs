@@ -129,7 +129,7 @@ impl Modules {
         }
     }
 
-    /// The request that asks what these modules would change in a project.
+    /// Builds the request that asks what these modules would change in a project.
     pub fn request(&self, project: &Project) -> proto::v1::PlanRequest {
         proto::v1::PlanRequest { files: self.files(), project: project.name().to_owned(), rollback: false }
     }
@@ -159,7 +159,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// Reads the stack of a Compose file in the project folder.
 ///
 /// # Errors
-/// The file is wrong, or needs something that Disco does not have. The message names file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
     let read = |path: &Path| {
         let bytes = read_whole(path, COMPOSE_BYTES_MAX)?;
@@ -253,7 +253,7 @@ mod tests {
         let import = "import a from './a.yaml'; import b from './b.yaml';";
         let blog = stack("blog", "staging-db", "{}");
         let collect = |other: &str| Modules::collect(&folder(&[("cluster.js", import), ("a.yaml", &blog), ("b.yaml", other)]).1).map(drop);
-        let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both are called blog-staging-db").in_one_line();
+        let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both volumes are called blog-staging-db").in_one_line();
         assert!(why.contains("cannot use b.yaml: a.yaml has a volume `blog-staging-db` too"), "{why}");
         collect(&stack("shop", "db", "{ external: true, name: blog-staging-db }")).expect("this stack shares the volume on purpose");
     }

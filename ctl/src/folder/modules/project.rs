@@ -1,4 +1,4 @@
-//! Finds the name of the project in the source text of cluster.js (`export const project = "blog";`), without running it.
+//! Finds the name of the project in the source text of cluster.js (`export const project = "blog";`), without running the script.
 //!
 //! Commands need to know the project before they contact the cluster. When the leader runs the module later, it refuses the module if the
 //! exported name differs from the name found here.
@@ -13,7 +13,7 @@ enum State {
     Export,
     /// `export const`
     Declaration,
-    /// `export const project`, in this line.
+    /// `export const project`, with its line number.
     Name(usize),
     /// `export const project =`
     Value(usize),

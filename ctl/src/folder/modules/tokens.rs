@@ -16,7 +16,7 @@ pub enum Token {
 pub struct Tokens<'a> {
     rest: std::iter::Peekable<std::str::Chars<'a>>,
     line: usize,
-    /// Whether the last token ended a value. Then `/` is a division; otherwise it begins a regular expression.
+    /// Whether the last token ended a value. If so, `/` is a division; otherwise it begins a regular expression.
     after_value: bool,
     /// For each `${` that is still open: the number of braces that are open inside of it.
     templates: Vec<usize>,

@@ -1,5 +1,5 @@
-//! Compares the cluster's AWS resources with their desired state, and corrects them. This covers the ports that services want open, and
-//! changes that were made outside of Disco.
+//! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers both the ports that services
+//! request and any changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
 use crate::folder::context::Context;

@@ -11,11 +11,12 @@ use crate::terminal::message::Failure;
 use agent::drivers::provider::aws::parameter;
 use std::time::{Duration, Instant};
 
-/// The time limit for removing everything. Machines that are shutting down use their security group for another minute or two.
+/// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security
+/// group.
 const REMOVED_MAX: Duration = Duration::from_secs(600);
-/// How long the cluster's security group may be in use after its last machine has ended.
+/// How long to wait for the security group to become unused after the cluster's last machine has ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
-/// How long AWS may take to list a new resource.
+/// How long to wait for a new resource to appear in AWS's listings.
 const LISTED_MAX: Duration = Duration::from_secs(5);
 
 /// Checks that the credentials and the endpoint are those of the cluster's account.
@@ -43,18 +44,21 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The error if all machines have ended, but something else still uses the security group.
+/// Builds the error for the case in which all machines have ended but something else still uses the security group.
 fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
     let group = notes.parameters.get(parameter::GROUP).map_or("of the cluster", String::as_str);
     let failure = Failure::negative(format!("all machines have ended, but security group {group} cannot be deleted"));
     match strangers {
-        [] => failure.because("something that is not part of the cluster uses it, for example a load balancer or a database").hint(format!(
-            "`aws ec2 describe-network-interfaces --region {} --filters Name=group-id,Values={group}` names it; run `disco destroy` again when it uses another group",
-            notes.region
-        )),
+        [] => {
+            failure.because("something that is not part of the cluster uses it, for example a load balancer or a database").hint(format!(
+                "`aws ec2 describe-network-interfaces --region {} --filters Name=group-id,Values={group}` shows what uses the group; \
+                 move that resource to another group, then run `disco destroy` again",
+                notes.region
+            ))
+        }
         _ => failure
             .because(format!("{} uses it and is not part of the cluster", strangers.join(", ")))
-            .hint("give it another security group, or remove the rule that names this one; then run `disco destroy` again"),
+            .hint("give it another security group, or remove its rule that refers to the cluster's group; then run `disco destroy` again"),
     }
 }
 

@@ -14,7 +14,7 @@ use agent::model::instance::{InstanceSeen, parameter as shared};
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
-/// How long to wait for the SSH server of a running machine to answer.
+/// How long to wait for a running machine's SSH server to answer.
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
@@ -35,7 +35,7 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 }
 
 /// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
-/// are permitted to reach the nodes. Returns the addresses as text. `purpose`: what happens while the port is open.
+/// are permitted to reach the nodes. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
 pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
@@ -79,7 +79,7 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let shown = target.shown();
     let machine = Machine::connect(target, BOOT_MAX).await.map_err(|e| {
         let failure = e.failure(format!("cannot log in to {shown}"));
-        let outside = "if a proxy or a VPN gives SSH connections another address, run disco without it";
+        let outside = "if your SSH connections come from another address because of a proxy or VPN, run disco without the proxy or VPN";
         if e.may_pass() { failure.because(format!("port 22 is open only for {from}")).hint(outside) } else { failure }
     })?;
     exchange_host_key(project, &machine).await?;
@@ -165,7 +165,7 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
 }
 
 /// New machines fetch `discod` from a manager. The first node has the program for its own architecture, so this function stores the
-/// programs for other architectures on that node. Returns the launch parameters that name the programs' digests.
+/// programs for other architectures on that node. Returns the programs' digests as launch parameters.
 async fn keep_programs(project: &Project, machine: &Machine) -> Result<Vec<(String, String)>, Failure> {
     let places = project.context.places();
     let mut digests = Vec::new();

@@ -3,7 +3,7 @@
 //!
 //! `disco` makes two key pairs, and sends both public keys to the instance with EC2 Instance Connect. `disco` logs in with the first key.
 //! The second key is a challenge: the machine must read that key from its metadata service and return it. An attacker between `disco` and
-//! the machine never sees the second key. The attacker cannot relay the login to the real machine to read the key there either, because a
+//! the machine never sees the second key. Nor can the attacker obtain that key by relaying the login to the real machine, because a
 //! login's signature is valid for one SSH session only (RFC 4252, 7).
 
 use super::{failed, host};

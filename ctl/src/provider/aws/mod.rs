@@ -95,7 +95,7 @@ impl Site for Aws {
     }
 
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
-    /// With wrong credentials, the options from client.js are not kept.
+    /// If the credentials are wrong, the options from client.js are not stored.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         let (before, is_first_run) = (Notes::read(&project.context)?, project.settled.is_none());
         project.take_options(options)?;
@@ -116,8 +116,8 @@ impl Site for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. So ask EC2 for the public addresses, which EC2 knows sooner
-    /// than the leader does.
+    /// Nodes report their private addresses, which this machine cannot reach. So look up the public addresses instead. Ask EC2 for them,
+    /// because it knows them sooner than the leader does.
     fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceSeen| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
@@ -152,7 +152,8 @@ impl Site for Aws {
     }
 
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
-        let hint = "EC2's console output of an instance shows the progress of the boot; `disco recover` continues without managers that are lost for good";
+        let hint = "an instance's console output in EC2 shows how far it has booted; \
+                    if managers are lost for good, `disco recover` continues without them";
         revive::run(project, Again { answers_within: BOOT_MAX, hint }, start_again).await
     }
 
@@ -210,7 +211,7 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
     start(project, round).await
 }
 
-/// `cluster.set_key_pair({ private, public })`: `private` is a file, `public` a file or the text of the key.
+/// `cluster.set_key_pair({ private, public })`: `private` is a file path. `public` is either a file path or the key itself.
 fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
     // Skip this step after a takeover: only the installation of the first machine needs the key, and the key may have been lost with the
     // old folder.
@@ -255,8 +256,8 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
     }
     let aws = provider(project)?;
     if project.client()?.is_some() {
-        // The cluster exists and does not answer. Launching another first machine would not help. This machine's address may have changed,
-        // so open the nodes' port to its current address.
+        // The cluster exists but does not answer. Launching another first machine would not help. This machine's address may have changed,
+        // so allow its current address to reach the nodes' port.
         let first = first_left(project)?;
         let_us_in(project)?;
         return Ok(first);
@@ -294,7 +295,8 @@ fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 /// An instance does not run within five minutes, or AWS refuses.
 async fn start(project: &mut Project, instances: &[InstanceSeen]) -> Result<(), Failure> {
     let aws = provider(project)?;
-    // Start all before waiting for the first. An instance that is still stopping cannot be started yet: `until_running` starts it later.
+    // Start all instances before waiting for any of them. An instance that is still stopping cannot be started yet: `until_running` starts
+    // it later.
     for InstanceSeen { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
         aws.start(id).map_err(failed(format!("cannot start instance {id}")))?;
     }
@@ -346,7 +348,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
         let value_of = |name: &str| notes.parameters.get(name).cloned().unwrap_or_default();
         let kind = value_of(parameter::INSTANCE_TYPE);
         project.progress.line(format!(
-            "machines are {kind} ({}) of image {}",
+            "machines are of type {kind} ({}), with image {}",
             value_of(parameter::ARCHITECTURE),
             value_of(parameter::IMAGE)
         ));
@@ -399,7 +401,7 @@ fn callers(aws: &AwsProvider, notes: &Notes) -> Result<Vec<String>, Failure> {
 async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> Result<Launched, Failure> {
     let started = Instant::now();
     loop {
-        // `host_key` is `None` after the first login. At that time the machine exists already, and this launch only finds it.
+        // `host_key` is `None` after the first login. By then the machine already exists, so this launch request just returns it.
         let user_data = notes.host_key.as_ref().map(|key| {
             let key = crate::install::host_key::HostKey { private: key.private.clone(), public: key.public.clone() };
             key.user_data()
@@ -437,7 +439,7 @@ fn error_text(error: &ProviderError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// `cluster.attach_ip()`: a public address that stays the same. It points to the first machine, until the leader moves it.
+/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
 fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);

@@ -1,5 +1,5 @@
-//! `.disco/aws.json`: the parameters with which a cluster on AWS was created. They are stored before the step that needs them, so
-//! that a repeated step asks AWS for the same resources.
+//! `.disco/aws.json`: the parameters with which a cluster on AWS was created. Each parameter is stored before the step that needs it runs,
+//! so that a repeated step asks AWS for the same resources.
 
 use crate::folder::context::Context;
 use crate::terminal::message::Failure;
@@ -51,7 +51,7 @@ pub struct Notes {
     pub key: Option<PathBuf>,
     /// The parameters of all launches.
     pub parameters: BTreeMap<String, String>,
-    /// The host key that the first machine gets with its user-data; `None` after it was replaced.
+    /// The host key that the first machine receives in its user-data; `None` once that key has been replaced.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub host_key: Option<KeyPair>,
     /// The host keys that `disco` accepts from the first machine.
@@ -112,7 +112,7 @@ impl Notes {
         parameters
     }
 
-    /// Returns a description for the user of each tagged resource that this folder has created.
+    /// Returns human-readable descriptions of the tagged resources that this folder has created.
     pub fn made(&self) -> Vec<String> {
         let value_of = |name: &str| self.parameters.get(name);
         let group = value_of(parameter::GROUP).map(|id| format!("security group {id}"));

@@ -1,7 +1,7 @@
 //! Approximate prices, so that `disco plan` can tell the user what a cluster will cost. Amazon's bill may differ.
 //!
-//! US dollars for Linux on demand in us-east-1, as published in June 2025 (aws.amazon.com/ec2/pricing, "On-Demand", and
-//! aws.amazon.com/ebs/pricing, aws.amazon.com/vpc/pricing). Most other regions cost more.
+//! The prices are in US dollars, for on-demand Linux instances in us-east-1, as published in June 2025 (aws.amazon.com/ec2/pricing,
+//! "On-Demand", and aws.amazon.com/ebs/pricing, aws.amazon.com/vpc/pricing). Most other regions cost more.
 
 use agent::drivers::provider::aws::site::{DISK_GIB, INSTANCE_TYPE, MachineChoice};
 

@@ -18,8 +18,8 @@ use std::time::Duration;
 /// The time limit of one request for a certificate.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name in client.js. Continues a takeover
-/// that was interrupted. `is_first_run`: the folder had no journal before this command.
+/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name given in client.js. Continues a
+/// takeover that was interrupted. `is_first_run`: the folder had no journal before this command.
 ///
 /// # Errors
 /// The user does not agree, or no manager issues a certificate.
@@ -42,12 +42,12 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     finish(project).await
 }
 
-/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name in client.js.
+/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name given in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
     let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
     let second = if project.backup.is_some() {
-        "to try a restore beside it, use another region"
+        "to try a restore while that cluster keeps running, use another region"
     } else {
         "a second cluster in this region needs another name in client.js"
     };
@@ -57,8 +57,8 @@ async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile
 /// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the folder, not destroy the cluster.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
     if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
-        return Err(Failure::negative("this folder has not finished taking the cluster over, so it ends no machine")
-            .hint("`disco bootstrap` continues the takeover; to give it up, remove .disco"));
+        return Err(Failure::negative("this folder has not finished taking the cluster over, so it will not terminate any machines")
+            .hint("`disco bootstrap` continues the takeover; to abandon it, remove .disco"));
     }
     Ok(())
 }
@@ -86,7 +86,7 @@ fn find(project: &mut Project) -> Result<Option<ClusterId>, Failure> {
 async fn finish(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let group = aws.existing_group().map_err(failed("cannot take the cluster over"))?;
-    // Record the group, so that `disco destroy` can detect credentials that belong to another account.
+    // Record the group, so that `disco destroy` notices if it is run with another account's credentials.
     let notes = Notes::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
     aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
@@ -97,7 +97,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     project.remember(&status)?;
     if status.launch.is_empty() {
         return Err(Failure::negative("this folder can use the cluster now, but cannot change how it launches machines")
-            .because("the cluster runs an earlier release of Disco, or its first bootstrap did not end")
+            .because("the cluster runs an earlier release of Disco, or its first bootstrap did not finish")
             .hint("run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` works already"));
     }
     Notes::change(&project.context, |notes| {
@@ -111,7 +111,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
         (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
     let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE].map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
-    project.progress.line(format!("the cluster keeps {} machines, {kind} of image {image}", status.desired_nodes));
+    project.progress.line(format!("the cluster maintains {} machines of type {kind}, with image {image}", status.desired_nodes));
     project.progress.line("bootstrap() of client.js has not run; check its `scale()` before you run `disco bootstrap` again");
     project.tell_of_others();
     project.skips_steps = true;
@@ -125,7 +125,7 @@ async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes
     if outcome.is_ok() || stopped.is_empty() {
         return outcome;
     }
-    // The stopped machines may be needed to elect a leader, so start them and try again.
+    // The cluster may be unable to elect a leader without the stopped machines, so start them and try again.
     start(project, &stopped).await?;
     ask_running(project, aws).await
 }

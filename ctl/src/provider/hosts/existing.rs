@@ -1,5 +1,5 @@
-//! Looks for existing nodes on the hosts if this folder has no certificate. The nodes may belong to this folder's cluster, or to a cluster
-//! whose folder is lost.
+//! Searches the hosts for existing nodes, which is necessary when this folder has no certificate. The nodes may belong to this folder's
+//! cluster, or to a cluster whose folder is lost.
 
 use super::host::{Visit, admit, cluster_of, install, touch, visit};
 use crate::project::Project;
@@ -43,8 +43,8 @@ struct Visits {
 
 /// Inspects every host that client.js lists, and every host on which this folder may have installed something.
 ///
-/// Fails if it finds no node of this folder's cluster and cannot reach a host that might have one. Otherwise the caller would create a
-/// second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
+/// Fails if no node of this folder's cluster is found and a host that might have one is unreachable. Without this error, the caller would
+/// create a second cluster with the same id. That cluster would not know the existing nodes, and would delete their data.
 async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
     let (cluster, _) = cluster_of(project)?;
     let inventory = Inventory::read(&project.context)?;
@@ -73,7 +73,7 @@ async fn look_around(project: &mut Project) -> Result<Visits, Failure> {
     )))
 }
 
-/// The cluster of these hosts; `None` if there are no hosts.
+/// Returns the cluster that these hosts belong to, or `None` if there are no hosts.
 ///
 /// # Errors
 /// The hosts belong to several clusters.

@@ -40,7 +40,8 @@ pub async fn admit(project: &mut Project, entry: &Entry, machine: &Machine) -> R
     admission::through(project, machine, &format!("host {}", entry.address), None, &entry.node_address()).await
 }
 
-/// Records that something may be installed on the host. Call this before an installation, so that `disco destroy` finds the host.
+/// Marks the host as one on which `disco` might have installed something. Call this before an installation, so that `disco destroy` finds
+/// the host.
 pub fn touch(project: &Project, entry: &Entry) -> Result<(), Failure> {
     let mut inventory = Inventory::read(&project.context)?;
     inventory.hosts.iter_mut().filter(|known| known.ordinal == entry.ordinal).for_each(|known| known.touched = true);
@@ -78,7 +79,7 @@ pub async fn uninstall(project: &mut Project, entry: &Entry, staying: &[v1::Node
     let (cluster, _) = cluster_of(project)?;
     let mut stays = None;
     if let Some(node) = ownership::known_elsewhere(staying, entry, &found) {
-        project.progress.line(format!("host {} is not uninstalled: it is node {}, at {}", entry.address, node.name, node.address));
+        project.progress.line(format!("not uninstalling from host {}: it is still node {}, at {}", entry.address, node.name, node.address));
     } else if let Err(failure) = ownership::check_owner(entry, &found, cluster) {
         stays = Some(format!("{}, which keeps running", failure.what()));
     } else {

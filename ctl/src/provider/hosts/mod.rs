@@ -1,7 +1,8 @@
 //! The `hosts` provider: `disco` itself installs nodes over SSH on existing machines.
 //!
 //! The first listed host originates the cluster. After that, each further host that the cluster needs gets a token and joins. Each run
-//! looks at what is installed on the hosts. So an interrupted bootstrap continues, and a host that lost its disk gets a new node.
+//! checks what is installed on the hosts. As a result, an interrupted bootstrap resumes where it stopped, and a host that lost its disk
+//! gets a new node.
 
 mod existing;
 mod host;
@@ -113,8 +114,8 @@ fn set_key_pair(project: &mut Project, private: &str) -> Result<(), Failure> {
     inventory.write(&project.context)
 }
 
-/// `cluster.start_instance()`: the hosts are already running, so this function only connects to the first host, to report a wrong address
-/// or key early.
+/// `cluster.start_instance()`: the hosts are already running, so this function just connects to the first host, in order to detect a wrong
+/// address or key early.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     if project.client()?.is_none() {
@@ -132,7 +133,7 @@ fn first_of(inventory: &Inventory) -> Result<Entry, Failure> {
     inventory.listed().into_iter().next().ok_or_else(|| Failure::error("client.js lists no hosts"))
 }
 
-/// `cluster.ssh_install()`: installs a node on the first host, which originates the cluster. Does nothing if this folder already has a
+/// `cluster.ssh_install()`: installs a node on the first host. That node originates the cluster. Does nothing if this folder already has a
 /// certificate.
 async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_some() {
@@ -181,12 +182,12 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
     for entry in &inventory.hosts {
         let started = async {
-            // Skip this entry if an earlier iteration has found its node at another address and removed the entry.
+            // Skip this entry if an earlier iteration has removed it, after finding its node at another address.
             if !Inventory::read(&project.context)?.hosts.iter().any(|known| known.address == entry.address) {
                 return Ok(());
             }
             let visit = visit(entry.clone(), inventory.target(entry)?).await?;
-            // Skip hosts without a node of this folder's cluster. A host that has lost its node's identity can only join as a new node,
+            // Skip hosts that have no node of this folder's cluster. A host that has lost its node's identity can only join as a new node,
             // which is impossible while the cluster does not answer.
             if visit.found.cluster.is_none() || !entry.touched && visit.found.cluster != Some(cluster.to_string()) {
                 return Ok(());

@@ -18,8 +18,8 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
     Ok(Some(node.address.clone()))
 }
 
-/// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, if client.js
-/// lists this host under another address and no listed host has the configured address. `listed`: the addresses of all listed hosts.
+/// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, provided that
+/// client.js lists this host but does not list that address for any host. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
@@ -35,7 +35,7 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;
     if visit.found.advertised == Some(entry.node_address()) {
-        // The node has the address already, and the leader accepts it after a few seconds. Another restart would only delay this.
+        // The node has the address already, and the leader will accept it within a few seconds. Another restart would only delay this.
         return machine.set_up(None).await.map_err(|e| e.failure(&what));
     }
     machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;

@@ -17,7 +17,7 @@ use agent::model::node::{TaskUsers, UNREACHABLE};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
-/// A token only has to last for one installation, because it is created right before that installation.
+/// The lifetime of a join token. Each token is created right before an installation, so it only has to last until that installation ends.
 const TOKEN_TTL_MS: u64 = 15 * 60_000;
 
 /// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other hosts are removed.
@@ -114,8 +114,8 @@ fn is_former(node: &v1::Node) -> bool {
     TaskUsers::parse(&node.task_users) == TaskUsers::Former
 }
 
-/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so only one node at a time is
-/// renewed.
+/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so callers renew only one node at a
+/// time.
 async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
     let install = begin(project, visit(entry.clone(), target).await?).await?;
@@ -149,7 +149,7 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
 }
 
 /// Removes everything that prevents the installation of a new node on this host. Returns what is still installed, and the configuration
-/// that the new node needs to join. The configuration is `None` if the host's node is in the cluster already.
+/// with which the new node joins the cluster. The configuration is `None` if the host's node is in the cluster already.
 async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut found: Found) -> Result<(Found, Option<String>), Failure> {
     let (cluster, name) = cluster_of(project)?;
     ownership::check_owner(entry, &found, cluster)?;
@@ -218,7 +218,7 @@ async fn nodes_at(project: &mut Project, entry: &Entry) -> Result<Vec<v1::Node>,
     Ok(status(project).await?.nodes.into_iter().filter(|node| ownership::is_at(entry, node)).collect())
 }
 
-/// Whether the node that is installed on the host is in the cluster. If so, removes former nodes at the same address.
+/// Returns whether the node installed on the host belongs to the cluster. If it does, also removes any former nodes at the same address.
 ///
 /// # Errors
 /// The cluster does not answer.
@@ -282,7 +282,7 @@ async fn dismiss(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
         return Ok(());
     }
     let staying = status(project).await?.nodes;
-    // The cluster has already removed the node, so if uninstalling fails, only print the error. A machine that is gone for good must not
+    // The cluster has already removed the node, so if uninstalling fails, just print the error. A machine that is gone for good must not
     // make every later call of `scale` fail.
     if let Err(failure) = uninstall(project, entry, &staying).await {
         project.progress.line(format!("{}; files of the node may be left on it", failure.in_one_line()));

@@ -1,8 +1,8 @@
 //! Keeps the cluster's public address on a ready node that serves visitors.
 //!
-//! Moving the address ends all connections to it. So the address stays on its machine while that machine is suitable, even if the leader
-//! changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if that
-//! machine is not in the list.
+//! Moving the address breaks all connections that use it. So the address stays on its machine while that machine is suitable, even if the
+//! leader changes. The plan only lists the suitable machines. The provider knows which machine has the address, and moves the address if
+//! that machine is not in the list.
 
 use super::{Call, CallKey, Decision, PlanInput};
 use crate::model::{
@@ -45,7 +45,7 @@ fn suitable_machines(input: &PlanInput) -> Vec<String> {
 
 pub(super) fn problem(input: &PlanInput) -> Option<Problem> {
     let why = input.observed.attachment.failure()?;
-    Some(Problem::new("public address", format!("the cluster's public address may not lead to a node: {why}")))
+    Some(Problem::new("public address", format!("the cluster's public address might not lead to a node: {why}")))
 }
 
 /// The launch parameters, and the addresses at which clients outside of the provider's network reach the cluster.

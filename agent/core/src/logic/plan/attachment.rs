@@ -11,9 +11,9 @@ const SETTLES_MS: u64 = 5_000;
 pub struct Attachment {
     /// The provider's newest answer, and its time.
     known: Option<(Attached, u64)>,
-    /// When the provider first named the machine in `known`.
+    /// When the provider first gave the answer that is now in `known`.
     moved_at: Option<u64>,
-    /// Why the newest call failed. Such a call may still have moved the address.
+    /// Why the newest call failed. The call might have moved the address despite failing.
     failure: Option<String>,
 }
 

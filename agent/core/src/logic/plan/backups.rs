@@ -1,4 +1,4 @@
-//! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack one.
+//! Asks for a copy of each volume every night, or as often as cluster.js says, and reports the volumes that lack a recent copy.
 
 use super::{Decision, PlanInput, losses};
 use crate::{
@@ -21,8 +21,8 @@ const MINUTE_MS: i64 = 60_000;
 const NIGHT_MS: i64 = 180 * MINUTE_MS;
 /// A failed copy is tried again after this time.
 const AGAIN_MS: u64 = HOUR_MS;
-/// After this many failures, a failed copy is not retried until the next period. An attempt may pause the services, and further attempts
-/// would fall into the daytime.
+/// After this many failures, a failed copy is not retried until the next period. Each attempt can pause the services, and further attempts
+/// would happen during the day.
 const FAILURES_MAX: u32 = 3;
 /// The status has at most this many notes about failed copies.
 const NOTES_MAX: usize = 8;
@@ -84,8 +84,8 @@ pub fn period_begin(at_ms: u64, every_ms: u64, zone: &Zone) -> u64 {
     begin.min(begin + ahead(at) - ahead(begin)).try_into().unwrap_or(0)
 }
 
-/// Describes the problem if the volume's next copy is overdue. A copy may be late by half a period. This tolerance is at least 1 hour and
-/// at most 12 hours.
+/// Describes the problem if the volume's next copy is overdue. A delay of half a period is tolerated, but the tolerance is at least 1 hour
+/// and at most 12 hours.
 fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -> Option<String> {
     let newest = input.state.copies_elsewhere(volume).filter_map(Repository::at_ms).max();
     // Do not use `waited_ms` here. It begins again at zero when the leader restarts, which would hide the problem.
@@ -124,7 +124,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
 }
 
 /// Returns status notes about volumes that have no second node or bucket for their copies, and about failed copies that are not overdue
-/// yet. If a volume's first copy is large, it does not start until an administrator requests it. Until then it is listed as failed.
+/// yet. The first copy of a large volume does not start until an administrator requests it. Until then, that copy is listed as failed.
 pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());

@@ -14,7 +14,7 @@ use crate::model::{
     public::is_wildcard,
 };
 
-/// The next thing to ask an authority for.
+/// The next step in obtaining a certificate.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateStep {
     MakeAccount,
@@ -72,7 +72,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     });
 }
 
-/// Whether the secret that holds this name's certificate has a value that has not been read yet.
+/// Whether this name's certificate is in a secret whose current value has not been read yet.
 fn is_unread(state: &State, name: &str, now_ms: u64) -> bool {
     let source = state.own_certificate(name).and_then(|secret| state.source_of(&secret));
     let record = state.certificate(name);

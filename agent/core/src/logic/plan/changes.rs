@@ -119,7 +119,7 @@ fn settings(old: &Settings, new: &Settings) -> Vec<String> {
 }
 
 fn settings_fields(settings: &Settings) -> Vec<(String, Vec<String>)> {
-    // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
+    // The pattern has no `..` on purpose, so that adding a field to `Settings` causes a compile error here.
     let Settings { managers, min_nodes, max_nodes, max_launches_per_hour, replace_after_ms, below_min, notify, certificates, dns } =
         settings;
     let below_min = match below_min {
@@ -156,8 +156,8 @@ fn differences(known: &ServiceRecord, new: &ServiceSpec) -> Vec<String> {
     found
 }
 
-/// Compares options by their names. An option may be missing from one of the two lists, for example an entry of a map like `env.PATH`. It
-/// is then shown as added or removed.
+/// Compares options by their names. Some options, such as the map entry `env.PATH`, can be missing from one of the two lists. Such an
+/// option is shown as added or removed.
 fn compare(old: &[(String, Vec<String>)], new: &[(String, Vec<String>)], found: &mut Vec<String>) {
     let before: BTreeMap<&str, &Vec<String>> = old.iter().map(|(name, value)| (name.as_str(), value)).collect();
     let after: BTreeSet<&str> = new.iter().map(|(name, _)| name.as_str()).collect();

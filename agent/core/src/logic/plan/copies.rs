@@ -12,7 +12,8 @@ struct Work {
     repository: u64,
     volume: u64,
     nodes: [NodeId; 2],
-    /// Set only if the job makes a copy. It orders the copies of linked services, see `Repository::turn`.
+    /// Set only if the job makes a copy. It determines the order in which the volumes of linked services are copied, see
+    /// `Repository::turn`.
     turn: Option<(u64, u32)>,
 }
 
@@ -21,12 +22,12 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let is_going = |volume: u64| input.observed.is_under_way(CallKey::CopyVolume(volume));
     let mut all = all(input.state, input.me);
     let mut busy: BTreeSet<NodeId> = all.iter().filter(|work| is_going(work.volume)).flat_map(|work| work.nodes).collect();
-    // A restore does not wait for copies, because a copy may take hours, and the service is down until the restore ends.
+    // A restore does not wait for copy jobs, because those can take hours, and the service is down until the restore ends.
     let mut urgent: BTreeSet<NodeId> =
         all.iter().filter(|work| work.turn.is_none() && is_going(work.volume)).flat_map(|work| work.nodes).collect();
     all.retain(|work| work.nodes.iter().all(|node| input.has_alive(*node)));
-    // While a volume moves to another node, no copy may start on the two nodes involved. A copy would delay the next step of the move, and
-    // the services may be stopped until the move ends.
+    // While a volume moves to another node, do not start a copy on either of the two nodes. A copy would delay the next step of the move,
+    // and the services might be down until the move ends.
     let reserved = input.state.moving().map(|moving| [moving.from, moving.to]);
     for &Work { repository, volume, nodes, turn } in &all {
         let waits = turn.is_some_and(|(first, place)| {

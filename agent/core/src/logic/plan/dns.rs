@@ -1,6 +1,6 @@
 //! Points the DNS records of public names at the nodes that serve visitors. This happens only if the cluster's option `dns` allows it.
 //!
-//! The leader sets all records once when its term begins, and afterwards sets the records that have changed. The state lists every name for
+//! The leader sets all records at the start of its term, and afterwards sets the records that have changed. The state lists every name for
 //! which the cluster has set records. With this list, even a later leader can remove the records when a name is no longer public.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
@@ -25,7 +25,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let (done, open): (Vec<&str>, Vec<&str>) =
         names.into_iter().partition(|name| input.observed.dns.are(name, &target(name), input.now.mono));
     let removed = done.into_iter().find(|name| !wanted.contains(name));
-    // If no node has an address for visitors, keep the old records of public names, because they are better than no records.
+    // If no node has an address for visitors, keep the old records of public names, because old records are better than none.
     let possible = open.into_iter().filter(|name| !addresses.is_empty() || !wanted.contains(name));
     let due = possible.filter(|name| input.observed.dns.due(name) <= input.now.mono);
     let command = |name: &str, is_set| Decision::Propose(Command::DnsName { name: name.to_owned(), is_set });

@@ -150,7 +150,7 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The interval at which this instance requires the provider to be polled, in milliseconds.
+/// How often the provider must be polled on account of this instance, as an interval in milliseconds.
 fn describe_interval_ms(input: &PlanInput, instance: &InstanceRecord) -> u64 {
     let agrees = match instance.desired {
         InstanceDesired::Running => instance.state == InstanceState::Running,

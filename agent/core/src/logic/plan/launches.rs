@@ -17,7 +17,7 @@ pub struct Launches(BTreeMap<u64, Calls>);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Calls {
     None,
-    /// This leader has made all calls, and each has got a definite answer or is under way.
+    /// All calls so far were made by this leader, and each has received a definite answer or is still under way.
     Known,
     /// A call ended at this time without a definite answer.
     Unanswered(u64),
@@ -40,7 +40,7 @@ impl Launches {
         self.0.insert(operation.index, Calls::Unanswered(now));
     }
 
-    /// Whether no leader has called the provider for this launch yet.
+    /// Returns true if no leader has called the provider for this launch yet.
     pub(super) fn is_new(&self, operation: OperationId) -> bool {
         self.0.get(&operation.index) == Some(&Calls::None)
     }

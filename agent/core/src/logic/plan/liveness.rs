@@ -59,8 +59,8 @@ pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     meant_to_run.filter(|instance| instance.node.is_some_and(is_silent)).filter_map(|instance| instance.id.clone()).collect()
 }
 
-/// Returns a reason to mark the node as lost if the provider reports that its machine is not running, and the node has sent no message
-/// since that report.
+/// If the provider reports that the node's machine is not running, and the node has sent no message since that report, returns the reason
+/// for marking the node as lost.
 fn machine_gone(input: &PlanInput, node: &NodeRecord) -> Option<&'static str> {
     let instance = input.state.instance_of(node.id).filter(|i| i.id.is_some())?;
     let found = input.observed.found(instance.operation)?;

@@ -15,7 +15,7 @@ use crate::{
 /// The status has at most this many notes about `on_loss`.
 const NOTES_MAX: usize = 8;
 
-/// Begins at most one restore, because one command restores not only this volume, but also every volume that services use together with it.
+/// Begins at most one restore per plan, because the command that restores a volume also restores all volumes that are used with it.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut lost = declared(input).filter(|(_, volume)| input.state.is_lost(volume.node) && !input.state.destroying);
     decisions.extend(lost.find_map(|(name, volume)| restore(input, name, volume.node).ok()).map(Command::Volume).map(Decision::Propose));
@@ -52,17 +52,17 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
     let state = input.state;
     let loss = state.loss(name)?;
     // The restore must wait until the lost node's lease (its permission to run the tasks) has expired. A new leader measures the silence
-    // from the start of its term, because the previous leader may have granted a lease just before that.
+    // from the start of its term, because the previous leader might have granted a lease just before that.
     let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(from));
-    // The silence may also be long because the leader itself was paused. So the node must also have been marked as lost for half of the
-    // waiting time, which gives it time to report.
+    // A long silence can also mean that the leader itself was paused. So also require that the node has been marked as lost for half of the
+    // waiting time. That gives the node a chance to report.
     let lost_ms = state.nodes.get(&from).map_or(0, |node| input.in_state_ms(node));
     let left_ms = loss.after_ms.saturating_sub(silent_ms).max((loss.after_ms / 2).saturating_sub(lost_ms));
     if left_ms > 0 {
         return Err(format!("its node may still return; the restore begins in {}", rough(left_ms)));
     }
     let repositories = || loss.parts.iter().filter_map(|(_, number)| state.repository(*number));
-    // Look for a failed restore. Ignore errors from before the node was lost, because those come from failed copies.
+    // Look for a failed restore. Ignore errors from before the node was lost, because those come from failed attempts to make a copy.
     let lost_since_ms = state.nodes.get(&from).map_or(0, |node| node.since_ms);
     let failed = repositories()
         .filter(|copies| !copies.problem.is_empty() && copies.changed_ms >= lost_since_ms)
@@ -80,7 +80,7 @@ fn restore(input: &PlanInput, name: &str, from: NodeId) -> Result<VolumeChange, 
             reserved.map_err(|lack| why = format!("service {} cannot run on {}: {lack}", service.name, node.name)).is_ok()
         })
     });
-    // Prefers a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
+    // Prefer a node that does not hold the copy, so that the data is on two nodes as soon as it is restored.
     nodes.sort_by_key(|node| (repositories().any(|copies| copies.node() == Some(node.id)), state.volumes_on(node.id).count()));
     // An attempt may have failed because the disk of the chosen node is full. So the next attempt picks an arbitrary node, using the time
     // of the failure as a random number.

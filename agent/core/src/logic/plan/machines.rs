@@ -1,9 +1,9 @@
 //! Decides how many machines exist: launches missing machines, replaces lost ones, and ends surplus ones.
 //!
 //! The plan ends a machine for only two reasons. The first is that a user or a script asked for fewer nodes than there are machines. The
-//! second is that the machine's node was lost, or failed to join, for longer than `replace_after`. A node that a user started by hand
-//! counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes an existing machine to be ended.
-//! Machines become surplus only when the wanted number of nodes is lowered.
+//! second is that the machine's node has been lost for longer than `replace_after`, or has not joined within that time. A node that a user
+//! started by hand counts as one of the wanted nodes, so fewer machines are launched. But such a node never causes an existing machine to
+//! be ended. Machines become surplus only when the wanted number of nodes is lowered.
 //!
 //! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
 //! is.
@@ -76,8 +76,8 @@ fn missing(input: &PlanInput) -> usize {
     nodes.max(managers)
 }
 
-/// Whether a node that a user started by hand counts as one of the wanted nodes. It starts to count when it first becomes ready, and stops
-/// once it has been lost for a long time.
+/// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the moment it first becomes ready until it
+/// has been lost for a long time.
 fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     let by_hand = input.state.instance_of(node.id).is_none() && !node.leaving;
     let is_there = match node.state {
@@ -88,11 +88,11 @@ fn counts_as_wanted(input: &PlanInput, node: &NodeRecord) -> bool {
     by_hand && is_there
 }
 
-/// Launches machines. While the provider refuses launches, only one launch at a time is tried, to test whether the provider still refuses.
+/// Launches machines. After the provider has refused a launch, launches are tried one at a time until one succeeds.
 fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let refused = input.observed.refusal().is_some();
-    // Check whether such a test launch is in progress. Ignore launches that are too old to be repeated, because they no longer call the
-    // provider.
+    // Check whether such a trial launch is in progress. Ignore launches that are too old to be repeated, because the provider is no longer
+    // called for them.
     let trying = refused && input.state.machines().any(|instance| instance.id.is_none() && may_repeat(input, instance));
     if trying || !input.observed.may_launch(input.now.mono) {
         return;
@@ -103,8 +103,8 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// How many more machines may be launched. After a recovery from the loss of most managers, machines may exist that the state has no record
-/// of. So the leader launches nothing before it has fetched the provider's list of machines. The unrecorded machines count towards
+/// How many more machines may be launched. After a recovery from the loss of most managers, there might be machines that are missing from
+/// the state. So the leader launches nothing until it has fetched the provider's list of machines. The unrecorded machines count towards
 /// `max_nodes` for as long as they are billed.
 fn launches_allowed(input: &PlanInput) -> usize {
     if input.state.epoch == 0 {
@@ -117,8 +117,8 @@ fn launches_allowed(input: &PlanInput) -> usize {
     (input.state.settings.max_nodes as usize).saturating_sub(alive + billed_strays(input))
 }
 
-/// Ends the least valuable machines. Among equally valuable machines, the newest ends first. The leader never ends its own machine, but a
-/// later leader may.
+/// Ends the least valuable machines. Among equally valuable machines, the newest ends first. The leader never ends its own machine,
+/// although a later leader might end that machine.
 fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>) {
     let may_end = |i: &&InstanceRecord| i.node != Some(input.me) && !has_data(input, i);
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
@@ -131,7 +131,7 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
-/// Returns the node whose machine must end because there are too many machines and all others have volumes. If that node is the leader,
+/// If there are too many machines and all but one have volumes, that one machine must end. Returns its node. If that node is the leader,
 /// another node must become the leader first.
 pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
     let mut may_end = input.state.machines().filter(|i| !has_data(input, i));
@@ -180,8 +180,8 @@ fn is_overdue(input: &PlanInput, instance: &InstanceRecord, after_ms: u64) -> bo
         Some(node) => matches!(node.state, NodeState::Lost | NodeState::Joining) && input.in_state_ms(node) > after_ms,
         // The machine was launched, but its node never joined.
         None if instance.id.is_some() => input.waited_ms(instance.launched_ms) > after_ms,
-        // The provider never answered the launch, and the launch is too old to be repeated. It may look old only because a clock jumped, so
-        // also check `waited_ms`.
+        // The provider never answered the launch, and the launch is too old to be repeated. A jump of the clock can make a launch look old,
+        // so also check `waited_ms`.
         None => !may_repeat(input, instance) && input.waited_ms(instance.launched_ms) > LAUNCH_SETTLES_AFTER_MS,
     }
 }

@@ -1,12 +1,12 @@
-//! Chooses the Raft voters. Their number is odd, and at most the cluster's option `managers`. The set changes through Raft's joint
+//! Chooses the Raft voters. Their number is odd, and does not exceed the cluster option `managers`. The set changes through Raft's joint
 //! consensus, one change at a time.
 //!
 //! Nodes are chosen in this order: nodes that an administrator promoted, the leader, ready voters, voters that were lost recently (to avoid
 //! needless changes), other nodes with a seat, other ready nodes, nodes that an administrator demoted, and voters that have been lost for a
 //! long time. Among equals, the node with the better score is chosen (`score.rs`). A node is demoted only when another node can take its
 //! seat, so no seat becomes empty. For this choice, a node to which the leader cannot connect counts as lost, because it gets no Raft
-//! messages. In a cluster of two nodes, one votes and the other is a learner. A node that is leaving the cluster is not chosen. The leader
-//! first transfers leadership if it must stop voting, or if its machine must end.
+//! messages. In a cluster of two nodes, one votes and the other is a learner. A node that is leaving the cluster is not chosen. If the
+//! leader must stop voting, or its machine must end, it transfers leadership first.
 //!
 //! If no node can take the seat of a lost voter, the voter is removed after a while, and the number of voters shrinks to the next odd
 //! number. So if five voters fail one after the other, even the last node still has a quorum. The voters that are alive always form a
@@ -24,9 +24,9 @@ use crate::{
     },
 };
 
-/// A lost voter keeps its seat for this long if another node could take it.
+/// How long a lost voter keeps its seat if another node is available to take the seat.
 const VOTER_SWAP_AFTER_MS: u64 = 30_000;
-/// A lost voter keeps its seat for this long if no other node can take it. Most machines restart in less time.
+/// How long a lost voter keeps its seat if no other node can take the seat. Most machines restart in less time.
 const SHRINK_AFTER_MS: u64 = 60_000;
 /// The ranks for lost voters, depending on how long they have been lost. Nodes with a lower rank are chosen first.
 const LOST_RECENTLY: u8 = 4;
@@ -50,9 +50,9 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     give_up_seats(input, &chosen, decisions);
 }
 
-/// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if it was the only
-/// voter, or was elected during the change. Such a leader transfers leadership first, because a leader that removes itself can no longer
-/// commit (and raft-rs panics).
+/// Leaves the joint configuration. The leader may belong to the old set of voters but not to the new set. This happens if the leader was
+/// the only voter, or was elected during the change. Such a leader transfers leadership first, because a leader that removes itself can no
+/// longer commit (and raft-rs panics).
 fn leave_joint(input: &PlanInput) -> Option<Decision> {
     let my_seat = input.state.nodes.get(&input.me).and_then(|n| n.member);
     let stays = |member: &MemberId| input.membership.voters.contains(member);
@@ -81,7 +81,7 @@ impl Chosen<'_> {
 /// An administrator's request to promote or demote a node. The request is still being checked, and is not stored in the state yet.
 type Request = Option<(NodeId, Role)>;
 
-/// Whether a node can be promoted or demoted now.
+/// Checks whether a node can be promoted or demoted now.
 ///
 /// # Errors
 /// The reason, as text for the user: no other manager can give up its seat, or no other node can take the seat over.
@@ -149,8 +149,8 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
     }
     let seats = (input.state.settings.managers as usize).min(ranked.len());
     let odd = if seats.is_multiple_of(2) { seats.saturating_sub(1) } else { seats };
-    // A set of one voter may contain no lost voter, a set of three may contain one, and so on. With more lost voters, the set would have no
-    // majority.
+    // Limit the number of lost voters: none in a set of one, one in a set of three, and so on. With more lost voters, the live ones would
+    // not form a majority.
     let lately = ranked.iter_mut().filter(|(rank, _)| *rank == LOST_RECENTLY);
     lately.skip(odd.saturating_sub(1) / 2).for_each(|(rank, _)| *rank = LOST_LONG_AGO);
     let able: Vec<&NodeRecord> = ranked.iter().filter(|(rank, _)| (5..=6).contains(rank)).map(|(_, node)| *node).collect();
@@ -213,7 +213,7 @@ fn can_succeed(input: &PlanInput, node: &NodeRecord) -> bool {
     node.id != input.me && input.can_take_part(node) && node.member.is_some_and(|m| input.membership.voters.contains(&m))
 }
 
-/// Transfers leadership to a ready voter, because this leader is not among the chosen voters.
+/// Transfers leadership to a ready voter. Called when this leader is not among the chosen voters, or its machine must end.
 fn transfer_leadership(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decision>) {
     let able = chosen.all().filter(|n| can_succeed(input, n));
     let successor = able.filter_map(|n| n.member).find(|m| (input.caught_up)(*m));
@@ -266,9 +266,9 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
         if input.state.is_leaving(node) {
             match node.member {
                 Some(_) => decisions.push(Decision::Propose(Command::MemberClear(node.id))),
-                // The machine has ended, but the node still has volumes. Its record stays until a user removes them.
+                // The machine has ended, but the node still has volumes. The node's record stays until a user removes the volumes.
                 None if input.state.keeps_data(node.id).is_some() => {}
-                // The node may be the only manager that a worker knows. The node must stay until it has told that worker who the leader is.
+                // The node might be the only manager that some worker knows, so it must stay until it has told that worker who leads.
                 None if input.is_alive(node) && waits_for_a_worker(input) => {}
                 None => decisions.push(Decision::Propose(Command::NodeRemove(node.id))),
             }
@@ -292,7 +292,8 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
     }
 }
 
-/// Whether a worker has not reported to this leader yet. The wait is short, because a silent worker is soon marked as lost.
+/// Whether any live worker has yet to report to this leader. This does not stay true for long, because a silent worker is soon marked as
+/// lost.
 fn waits_for_a_worker(input: &PlanInput) -> bool {
     let mut workers = input.state.nodes.values().filter(|node| node.member.is_none() && !input.state.is_leaving(node));
     workers.any(|node| input.is_alive(node) && !input.observed.has_heard(node.id))

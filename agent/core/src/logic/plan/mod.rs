@@ -72,8 +72,7 @@ pub struct PlanInput<'a> {
     pub lost_after_ms: u64,
     pub swap_after_ms: u64,
     pub join_expires_ms: u64,
-    /// After an upgrade, all nodes must run the newer build for this long. Only then may the log contain commands that older builds cannot
-    /// read.
+    /// How long all nodes must have run a newer build before the log may contain commands that older builds cannot read.
     pub older_programs_ms: u64,
     pub has_provider: bool,
     /// The authority from which certificates are ordered, or `None` if the cluster orders none.
@@ -109,7 +108,7 @@ pub enum Call {
         operation: OperationId,
         id: String,
     },
-    /// Moves the public address to the first of these machines, unless one of them has it.
+    /// Moves the public address to the first of these machines, unless one of them already has it.
     Attach {
         ids: Vec<String>,
         address: String,
@@ -128,7 +127,7 @@ pub enum Call {
     Test {
         node: NodeId,
     },
-    /// Deletes the data of a volume that was removed or replaced, or a repository with copies.
+    /// Deletes a repository of copies, or the data of a volume that was removed or replaced.
     DeleteVolume {
         node: NodeId,
         /// The full name of the volume. If it is `None`, `number` identifies a repository instead of a volume.
@@ -171,12 +170,12 @@ impl Call {
     }
 }
 
-/// All decisions for now, in the order in which they must be carried out.
+/// Returns all decisions that are due now, in the order in which they must be carried out.
 pub fn decide(input: &PlanInput) -> Vec<Decision> {
     let mut decisions = Vec::new();
     liveness::decide(input, &mut decisions);
-    // Which machines may end depends on which nodes are alive. So if the state of a node changed, only record this now, and decide on
-    // machines in the next plan.
+    // The choice of machines to end depends on which nodes are alive. So if the state of a node has changed, just record the change, and
+    // leave decisions about machines to the next plan.
     let has_news = !decisions.is_empty();
     minimum::decide(input, &mut decisions);
     reach::decide(input, &mut decisions);
@@ -204,7 +203,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
 
 pub use liveness::silent_machines;
 
-/// Why the cluster is not as desired. `unplaced` is the result of `unplaced(input)`.
+/// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {

@@ -32,9 +32,9 @@ pub(super) fn nodes(moving: &Move) -> [NodeId; 2] {
     [if moving.step == MoveStep::Fill { moving.to } else { moving.from }, moving.to]
 }
 
-/// Whether the current step may begin. Only the final copy has to wait: it begins when no task can write to the volumes any more.
+/// Whether the current step may begin. Only the final copy has to wait: it begins once no task can write to the volumes any more.
 pub(super) fn is_ready(state: &State, moving: &Move) -> bool {
-    // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task may write.
+    // If a task's service was removed, the state no longer says which volumes the task uses. Assume that such a task might write to them.
     let may_write = |task: &TaskRecord| {
         let spec = state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
         task.node == moving.from && !task.seen.state.ended() && spec.is_none_or(|spec| uses(spec, moving))
@@ -46,7 +46,7 @@ fn uses(spec: &ServiceSpec, moving: &Move) -> bool {
     spec.data().any(|name| moving.has(name))
 }
 
-/// Why a service could not run on the new node.
+/// If a service that uses the volumes would not fit on the new node, returns the reason.
 fn lacks_room(input: &PlanInput, moving: &Move) -> Option<String> {
     let to = input.state.nodes.get(&moving.to).filter(|node| input.is_alive(node))?;
     let mut room = FreeCapacity::new(input.state).after_ends();

@@ -1,4 +1,4 @@
-//! The observations of this leader since its term began: when each node last sent a message, what the provider reported, and which calls
+//! What this leader has observed since its term began: when each node last sent a message, what the provider reported, and which calls
 //! are in progress.
 //!
 //! A new leader starts without this data on purpose, and makes its own observations.
@@ -28,10 +28,10 @@ const UNLISTED_AFTER: u32 = 3;
 const UNLISTED_AFTER_MS: u64 = 10_000;
 /// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
-/// How often the leader looks for unused pushed images.
+/// How often the leader checks which pushed images are unused.
 const LOOK_AT_IMAGES_MS: u64 = 60_000;
-/// How long a leader tries to give its seat to another node after a request to remove the leader's node. This is longer than the client's
-/// retry interval.
+/// After a request to remove its own node, a leader keeps trying for this long to give its seat to another node. This is longer than the
+/// client's retry interval.
 const STEP_DOWN_FOR_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -71,8 +71,8 @@ pub struct Found {
     pub problem: String,
     /// In bytes.
     pub memory: Option<u64>,
-    /// The provider does not list the instance. That does not prove that it ended: providers sometimes omit machines temporarily, and with
-    /// another account's credentials no machine is visible.
+    /// The provider does not list the instance. That does not prove that the instance has ended: providers sometimes omit machines
+    /// temporarily, and with another account's credentials no machine is visible.
     pub unlisted: bool,
     absent: u32,
     absent_since: u64,
@@ -83,8 +83,8 @@ pub struct Found {
 pub struct Known {
     pub operation: OperationId,
     pub id: Option<String>,
-    /// True if the instance's node has sent messages recently, or if its launch was not answered yet. In that case, its absence from the
-    /// provider's answer proves nothing.
+    /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
+    /// instance's absence from the provider's answer proves nothing.
     pub expected: bool,
 }
 
@@ -121,7 +121,7 @@ pub struct Observed {
     /// For each service with a rollout: the new version, and the time from which this leader measures the rollout. That time is reset while
     /// an image is being fetched.
     rolling: BTreeMap<String, (u64, u64)>,
-    /// Instances that are being billed, but had no live record in the state.
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked.
     strays: Vec<(OperationId, String)>,
     /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
@@ -130,7 +130,7 @@ pub struct Observed {
     claims: BTreeMap<NodeId, Claim>,
     round_trips: BTreeMap<NodeId, u32>,
     task_users: BTreeMap<NodeId, TaskUsers>,
-    /// The voters as this leader sees them, and since when the set is unchanged.
+    /// The voters as this leader sees them, and when the set last changed.
     voters: Vec<MemberId>,
     voters_since: u64,
     step_down_asked_at: Option<u64>,
@@ -212,7 +212,7 @@ impl Observed {
         }
     }
 
-    /// Since when the set of voters is unchanged; `None` before the first plan.
+    /// When the set of voters last changed; `None` before the first plan.
     pub fn voters_since(&self) -> Option<u64> {
         (!self.voters.is_empty()).then_some(self.voters_since)
     }
@@ -229,7 +229,7 @@ impl Observed {
         self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
     }
 
-    /// When the newest kind that every node understands last changed.
+    /// When the value passed to `watch_kinds` last changed.
     pub fn kinds_since(&self) -> Option<u64> {
         self.kinds.map(|(_, since)| since)
     }
@@ -239,8 +239,8 @@ impl Observed {
         self.step_down_asked_at = Some(now);
     }
 
-    /// Whether the leader must give its seat to another node that can take it. The client repeats its request to remove the leader's node
-    /// while it waits, so the result becomes false soon after the client stops waiting.
+    /// Whether the leader must give its seat to another node that can take it. A waiting client keeps repeating its request to remove the
+    /// leader's node, so the result becomes false soon after the client stops waiting.
     pub fn was_asked_to_step_down(&self, now: u64) -> bool {
         self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
     }
@@ -287,8 +287,8 @@ impl Observed {
         self.tries.remove(&key);
     }
 
-    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Launches that
-    /// were under way at the same time count as one.
+    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Refusals of
+    /// launches that were under way at the same time count as a single refusal.
     pub fn launch_refused(&mut self, why: String, began: u64, now: u64) {
         if self.refusals.count > 0 && began < self.refusals.last_at {
             return;
@@ -356,8 +356,8 @@ impl Observed {
         self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
     }
 
-    /// Instances that are being billed, but had no live record in the state. The plan decides which of them belong to this cluster and must
-    /// end.
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked. The plan decides which of
+    /// them belong to this cluster and must end.
     pub fn strays(&self) -> &[(OperationId, String)] {
         &self.strays
     }
@@ -402,7 +402,7 @@ impl Observed {
         }
         self.orders.retain(|_, tries| tries.not_before + ORDER_WAIT_MS_MAX > now);
         if !self.dns.watch(state) {
-            // The result of a call with the old DNS configuration must be ignored.
+            // Ignore the result of any call that was made with the old DNS configuration.
             self.end_key(CallKey::Dns);
         }
         self.watch_rollouts(state, now);
@@ -433,8 +433,8 @@ impl Observed {
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let since = self.rolling.entry(name.clone()).or_insert((version, now));
-                // The deadline of an update does not include the time to fetch images, because fetching a large image alone may exceed the
-                // deadline.
+                // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
+                // by itself.
                 if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some()) {
                     *since = (version, now);
                 }

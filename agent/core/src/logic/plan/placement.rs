@@ -106,7 +106,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(node)
     }
 
-    /// Reserves room for one task of the service on this node, wherever its volumes are now.
+    /// Reserves room on this node for one task of the service, regardless of where the service's volumes are now.
     ///
     /// # Errors
     /// Why the node is not suitable.
@@ -127,7 +127,7 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// The capacity that will be free when the tasks that are ending now have ended.
+    /// The capacity that will be free once all stopping tasks have ended.
     pub fn after_ends(&self) -> FreeCapacity<'a> {
         let mut room = self.clone();
         self.state.tasks.values().filter(|task| !task.wanted).for_each(|task| room.without(task));
@@ -153,7 +153,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(Some(node))
     }
 
-    /// Explains that the service is tied to this node by a volume.
+    /// Returns a text that names the volume that ties the service to this node.
     fn bound(&self, spec: &ServiceSpec, node: NodeId) -> String {
         let volume = spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
         format!("its volume {volume} is on {}", self.slots[&node].node.name)
@@ -191,7 +191,7 @@ impl<'a> FreeCapacity<'a> {
         fit.retain(|s| s.orders_bytes + spec.weight() <= ORDERS_BYTES_MAX);
         if fit.is_empty() {
             return Err(format!(
-                "on each node, the commands and environments of all tasks would have more than {}",
+                "on each node, the commands and environments of all tasks would together exceed {}",
                 size(ORDERS_BYTES_MAX as u64)
             ));
         }

@@ -52,7 +52,7 @@ impl PlanInput<'_> {
         Some(format!("{name} cannot reach {other} at {address}: is the port open, and is that the address of {other}?"))
     }
 
-    /// Whether a node is alive, and no calls between this leader and the node are known to fail.
+    /// Whether a node is alive, with no known connection failure in either direction between it and this leader.
     pub(super) fn can_take_part(&self, node: &NodeRecord) -> bool {
         self.is_alive(node) && self.unreachable_ms(node).is_none()
     }

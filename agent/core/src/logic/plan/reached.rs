@@ -1,8 +1,8 @@
 //! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
-//! An attempt to connect also fails if the node has just stopped. So a failure is ignored unless the node has sent a message shortly
-//! before. Usually a node is considered unreachable only after the second such failure. The exception is the leader's very first attempt
-//! at an address: it directly follows a message from the node, so one failure is enough.
+//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
+//! Usually a node is considered unreachable only after the second failure that counts. The exception is the leader's very first attempt at
+//! an address: it directly follows a message from the node, so one failure is enough.
 
 use crate::{
     logic::state::State,
@@ -17,7 +17,7 @@ const RETRY_MS: u64 = 2_000;
 /// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
 /// leader.
 pub(super) const ALIVE_WITHIN_MS: u64 = 2_500;
-/// A node that has not reached the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
+/// A node that has failed to reach the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
 const NO_WAY_BACK_MS: u64 = 15_000;
 
 /// Which nodes this leader can connect to, and which of them can connect back.
@@ -92,7 +92,7 @@ impl Reach {
         self.no_way_back.get(&node).copied().filter(|since| since + NO_WAY_BACK_MS <= now)
     }
 
-    /// Why the leader cannot connect to the node, and since when; `None` if it can, or if that is unknown.
+    /// Why the leader cannot connect to the node, and since when; `None` if no such failure is known.
     pub fn obstacle(&self, node: &NodeRecord) -> Option<(Obstacle, u64)> {
         let known = self.known.get(&node.id).filter(|known| known.address == node.address)?;
         Some((known.obstacle?, known.failed_since?))

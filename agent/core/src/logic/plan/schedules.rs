@@ -1,6 +1,6 @@
 //! Plans services that have a schedule: starts each run when it is due.
 //!
-//! A run is never retried, even if it fails. The service runs again only at its next scheduled time. If its node is lost, the run has
+//! A run is never retried, even if it fails. The service runs again only at its next scheduled time. A run whose node is lost counts as
 //! failed.
 
 use super::{PlanInput, placement::FreeCapacity};
@@ -14,8 +14,8 @@ use crate::model::{
     units::utc,
 };
 
-/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns no reason if too few nodes are alive,
-/// because `minimum.rs` reports that problem.
+/// Plans the runs of one service. If a run is due but cannot begin, returns the reason. Returns `None` if the reason is that too few nodes
+/// are alive, because `minimum.rs` reports that problem.
 pub(super) fn plan<'a>(
     input: &PlanInput<'a>,
     service: &'a ServiceRecord,

@@ -4,24 +4,24 @@
 //! |---|---|
 //! | memory up to 4 GiB | 16 for each doubling, counted from 1 MiB |
 //! | time in the cluster | 2 for each doubling of the minutes since the node's state last changed, 12 at most |
-//! | latency | −4 for each doubling of the round trip of its reports above 8 ms, if it is known |
+//! | latency | −4 for each doubling of its reports' round-trip time beyond 8 ms, if that time is known |
 //! | zones | −24 for each pair of voters with the same label `zone` |
 //!
-//! A manager has the cluster's keys, so lying about itself must not give a node much of an advantage. The memory size comes from the
+//! A manager has the cluster's keys, so a node must not be able to gain much by lying about itself. The memory size comes from the
 //! provider. If no provider knows it, the score uses the size that the node itself reports. That size is used only to fill a free seat, and
 //! only once the node has reported the same size for ten minutes. Self-reported values never allow a node to replace a live voter. The
-//! exception is its label `zone`, which the node may choose unless its token forbids that.
+//! exception is the label `zone`, which a node may choose unless its token forbids that.
 //!
 //! Free seats go to the best nodes, one after the other. A better node replaces a voter only if the set gains `CLEARLY_BETTER` points. This
-//! threshold is so high that neither a longer time in the cluster nor small fluctuations cause a swap. Each swap raises the total score of
-//! the set, so the swaps come to an end.
+//! threshold is set high enough that neither a longer time in the cluster nor small fluctuations cause a swap. Each swap raises the total
+//! score of the set, so swapping cannot go on for ever.
 
 use super::PlanInput;
 use crate::model::node::NodeRecord;
 
-/// Minimum gain of a swap: as many points as a node gets for twice the memory.
+/// The minimum gain that justifies a swap: as many points as a node gets for twice the memory.
 pub const CLEARLY_BETTER: i64 = 16;
-/// Minimum gain once the better node has a seat. It is lower, so that a small change does not stop a swap that has begun.
+/// The minimum gain once the better node has a seat. It is set lower so that a small change does not stop a swap that has begun.
 pub const STILL_BETTER: i64 = 8;
 /// Nodes that have the same value for this label are likely to fail together.
 pub const ZONE: &str = "zone";
@@ -42,7 +42,7 @@ pub fn points(input: &PlanInput, node: &NodeRecord) -> i64 {
 }
 
 /// Returns the points that a set of voters gains if `better` replaces the voter at index `place`. The candidate could lie about its memory
-/// and its round trip. So a value that only the candidate itself reports can at best equal the value of the replaced voter.
+/// and its round-trip time. So a self-reported value is never counted as better than that of the voter being replaced.
 pub fn gain(input: &PlanInput, voters: &[&NodeRecord], place: usize, better: &NodeRecord) -> i64 {
     let worse = voters[place];
     let others: Vec<&NodeRecord> = voters.iter().filter(|voter| voter.id != worse.id).copied().collect();

@@ -3,7 +3,8 @@
 //! Nothing is stored between two plans. Each plan derives everything from the records: which tasks stay, which must be replaced, how many
 //! may be replaced now, and whether the new version works. So a new leader continues where the last one stopped.
 //! - A task *stays* if it has the desired version and is allowed to remain on its node.
-//! - A task *leaves* if its version is replaced or it must leave its node. It counts as a copy until its replacement is up.
+//! - A task *leaves* if its version is being replaced or it must move off its node. It still counts as one of the service's copies until
+//!   its replacement is up.
 //! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
 //!   to return.
@@ -25,8 +26,8 @@ use std::collections::BTreeMap;
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
-/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. A program
-/// that exits because its database is not ready yet thus gets some time, but a broken program is still noticed soon.
+/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. This gives
+/// some time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
 const TRIES: u32 = 5;
 
 /// Why copies are missing, by service.
@@ -43,7 +44,7 @@ pub fn unplaced(input: &PlanInput) -> Unplaced {
 
 /// The services that do not run as declared.
 pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
-    // `disco run` itself reports the problems of its service.
+    // Skip the services that `disco run` creates, because that command reports their problems itself.
     for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
         let name = &service.name;
         let mut add = |what: &str, text: String| problems.push(Problem::new(format!("service {name} {what}"), text));
@@ -125,7 +126,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
 
 /// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that they are replaced.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Keep the tasks of `disco run`. Otherwise their service would have no task, and the plan would start a new one.
+    // Keep the tasks that `disco run` started. Otherwise their service would have no task, and the plan would start a new task.
     let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
     for task in input.state.tasks.values().filter(|task| !stays(task)) {
         let command = match input.state.nodes.get(&task.node) {
@@ -163,8 +164,8 @@ struct ServicePlan<'a> {
 }
 
 /// Whether the task has finished, and its service has a fixed number of copies (not one on every node). Such a task no longer needs its
-/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task has
-/// finished, too.
+/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task also counts
+/// as finished.
 fn is_over(state: &State, task: &TaskRecord) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let never = || service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some();
@@ -172,7 +173,7 @@ fn is_over(state: &State, task: &TaskRecord) -> bool {
     ended && matches!(service.spec().replicas, Replicas::Count(_))
 }
 
-/// Why the task can run only on its node: it has a volume there. `None`: it can run elsewhere.
+/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task can run elsewhere.
 fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
     let volume = spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))?;
@@ -185,7 +186,7 @@ fn trouble(task: &TaskRecord) -> Option<&str> {
     error.or(task.seen.unhealthy.as_deref())
 }
 
-/// Whether the task was up once, has been restarted, and is not up now.
+/// Whether the task was up at some point, has been restarted, and is not up now.
 fn keeps_ending(task: &TaskRecord) -> bool {
     task.started && !task.is_up() && task.seen.restarts > 0
 }
@@ -279,7 +280,8 @@ impl<'a> ServicePlan<'a> {
             let mut then = room.clone();
             then.without(task);
             match then.place(&self.service.name, self.target, self.spec(), among) {
-                // The successor has no room, but stopping the task does no harm: the task is not up, and its version is being replaced.
+                // There is no room for the successor, but stopping the task does no harm: the task is not up, and its version is being
+                // replaced.
                 Err(_) if !task.is_up() && task.version != self.target => {
                     self.stop(task);
                     stopped += 1;
@@ -294,7 +296,7 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Notes why a task is not replaced now.
+    /// Records why a task is not being replaced now.
     fn stays(&mut self, task: &TaskRecord, why: &str) {
         let node = self.input.state.nodes.get(&task.node).filter(|node| node.state == NodeState::Draining);
         match node {
@@ -329,15 +331,15 @@ impl<'a> ServicePlan<'a> {
             coming += 1;
         }
         if !placed {
-            // If a missing copy only waits for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the next old
-            // task too early.
+            // If a missing copy is merely waiting for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the
+            // next old task too early.
             coming += self.input.state.tasks_of(&self.service.name).filter(|task| !task.wanted && !task.seen.state.ended()).count();
         }
         if stays > self.desired {
             self.drop_surplus();
         }
-        // Replace tasks that do not run first, then the newest tasks. A task on the node that has the service's volumes is replaced last,
-        // because it must keep running until that node has the new image.
+        // First replace the tasks that are not up, then the newest tasks. A task on the node that has the service's volumes is replaced
+        // last, because it must keep running until that node has the new image.
         let state = self.input.state;
         self.leaves.sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
         let leaves = self.leaves.clone();
@@ -360,7 +362,7 @@ impl<'a> ServicePlan<'a> {
                 new += usize::from(placed);
             }
         }
-        // The tasks that this plan stops make room, too. The next plan sees how much.
+        // The tasks that this plan stops make room, too. The next plan will see how much room they free.
         if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
         }
@@ -390,8 +392,7 @@ impl<'a> ServicePlan<'a> {
         let (state, service) = (self.input.state, self.service);
         let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
         let (stays, leaves) = (self.stays.clone(), self.leaves.clone());
-        // A lost node may return with its task. So that task is kept. On all other nodes that are not eligible for a copy, the task is
-        // stopped.
+        // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
         let keeps =
             |t: &&TaskRecord| open.iter().any(|n| n.id == t.node) || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost);
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
@@ -440,8 +441,8 @@ impl<'a> ServicePlan<'a> {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
                     self.end_rollout(Rollout::Stopped(why));
-                    // If the update only changed the size of a volume, the current spec has already worked. A rollback to an older spec
-                    // would not help.
+                    // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
+                    // spec would not help.
                     let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());
                     if service.spec().update.rollback && is_new && service.rollback_target().is_some() {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));

@@ -1,4 +1,4 @@
-//! Calls that have failed: how often, and when the next try may begin.
+//! Tracks how often a call has failed, and when it may be tried again.
 
 #[derive(Clone, Debug, Default)]
 pub(super) struct Tries {

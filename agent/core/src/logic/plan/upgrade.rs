@@ -18,8 +18,8 @@ use crate::{
 };
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Wait while the membership changes. `kinds_known` ignores lost nodes outside the Raft group, but the change may be adding such a node
-    // to the group.
+    // Wait while the membership changes. `kinds_known` ignores lost nodes outside the Raft group, but the change might be adding such a
+    // node to the group.
     if input.membership.pending || input.state.destroying {
         return;
     }
@@ -39,7 +39,7 @@ pub fn kinds_known(state: &State, group: &Membership) -> u32 {
 /// The newest kind to allow if an administrator finishes the upgrade now.
 ///
 /// # Errors
-/// The reason why it is not possible now, as text for the user: for example the node that still runs an older program.
+/// Explains to the user why the upgrade cannot be finished now, for example by naming a node that still runs an older program.
 pub fn kinds_to_allow(input: &PlanInput) -> Result<u32, String> {
     let newest = counted(input.state, input.membership).map(|n| n.commands_known).max().unwrap_or_default();
     let old = counted(input.state, input.membership).find(|n| n.commands_known < newest);

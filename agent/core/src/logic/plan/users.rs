@@ -30,7 +30,7 @@ pub fn note(input: &PlanInput) -> Option<String> {
     ))
 }
 
-/// The services of a project that will run as other users, and the absolute paths in their declarations.
+/// The project's services that will run as a different Unix user, and the absolute paths in their declarations.
 pub fn user_changes(input: &PlanInput, project: &Project, declaration: &Declaration) -> Vec<UserChange> {
     let known = declaration.services.iter().filter(|(name, spec)| spec.user.is_none() && input.state.services.contains_key(*name));
     let change = |(name, spec): (&String, &ServiceSpec)| {

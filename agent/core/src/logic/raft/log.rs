@@ -20,7 +20,7 @@ pub(super) struct MemoryLog {
     /// Index, term and membership of the newest snapshot, and the state that it contains.
     snapshot: (u64, u64, ConfState),
     data: Arc<Vec<u8>>,
-    /// A peer needs a snapshot, and the current snapshot is not suitable for this peer.
+    /// True if a peer needs a snapshot and cannot use the current one.
     wants_newer: Cell<bool>,
     pub(super) hard_state: HardState,
     /// The applied membership.
@@ -157,7 +157,7 @@ impl Storage for MemoryLog {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // A new member ignores a snapshot whose membership does not contain it yet, so it would wait for ever.
+        // A new member ignores a snapshot that does not list it as a member. If it were sent such a snapshot, it would wait for ever.
         let conf = &self.snapshot.2;
         let contains_peer = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next].iter().any(|set| set.contains(&to));
         if !contains_peer || self.snapshot.0 < request_index {

@@ -13,7 +13,7 @@ pub struct Membership {
     pub outgoing: Vec<MemberId>,
     /// True on the leader while a change is proposed but not applied yet. Also true after a change has been applied, until this node has
     /// durably recorded that the change is committed. If the node restarted at that point, it would still need the old members. So no
-    /// member may give up its seat yet.
+    /// member is allowed to give up its seat yet.
     pub pending: bool,
 }
 
@@ -34,7 +34,7 @@ impl Membership {
         self.voters.contains(&member) || self.learners.contains(&member) || self.outgoing.contains(&member)
     }
 
-    /// Whether a joint configuration is in force: then the leader must propose to leave it.
+    /// Whether a joint configuration is in force. If so, the leader must propose leaving it.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }

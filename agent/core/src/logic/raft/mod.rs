@@ -3,7 +3,7 @@
 //! It turns each `Ready` (raft-rs' bundle of pending work) into ordered outputs: messages that may be sent now, one batch to make durable,
 //! messages that must wait until that batch is durable, and entries to apply. Only one batch is written at a time. New data is collected
 //! for the next batch. Election timeouts come from the seed, never from raft-rs' own random numbers, so that a run can be replayed.
-//! Messages from peers are checked first, because raft-rs trusts them and panics if they are invalid.
+//! Messages from peers are checked first, because raft-rs trusts its peers and panics on an invalid message.
 
 mod codec;
 mod incoming;
@@ -79,7 +79,7 @@ pub enum Content {
 pub struct Output {
     pub send: Vec<Outgoing>,
     pub persist: Option<(u64, Batch)>,
-    /// Replace the state by this snapshot before applying the committed entries.
+    /// Replace the state with this snapshot before applying the committed entries.
     pub restore: Option<(u64, Arc<Vec<u8>>)>,
     pub committed: Vec<Committed>,
     /// Confirmed reads as pairs of context and log index. A read may be answered once its index is applied.
@@ -90,7 +90,7 @@ pub struct Output {
 /// The batch that is being written to the disk.
 struct Outstanding {
     number: u64,
-    /// The number that raft-rs gave to the `Ready` in this batch. `None`: the batch only stores a snapshot of this node.
+    /// The number that raft-rs gave to the `Ready` in this batch. `None`: the batch only stores a locally made snapshot.
     ready: Option<u64>,
     /// Messages to send once the batch is durable.
     after_persist: Vec<Outgoing>,
@@ -107,11 +107,11 @@ pub struct Consensus {
     random_for: (u64, StateRole),
     outstanding: Option<Outstanding>,
     number: u64,
-    /// A snapshot of this node that the next batch must store.
+    /// A locally made snapshot that the next batch must store.
     compaction: Option<SnapshotRecord>,
-    /// An incoming snapshot (index, term and data), until raft-rs processes the message that belongs to it.
+    /// Holds an incoming snapshot (index, term and data) until raft-rs has processed the accompanying message.
     incoming: Option<(u64, u64, Arc<Vec<u8>>)>,
-    /// The disk has an older commit index than `hard_state`.
+    /// True if the commit index on disk is older than the one in `hard_state`.
     unsaved_commit: bool,
     /// Log index of the newest applied membership change, or of a snapshot that contains this change.
     reconfigured_at: u64,
@@ -224,7 +224,7 @@ impl Consensus {
         left.max(1) as u64
     }
 
-    /// Starts an election at once if this member is the only voter, because it does not have to wait for others.
+    /// Starts an election at once if this member is the only voter, because a sole voter has nobody to wait for.
     fn campaign_if_alone(&mut self) {
         let alone = self.membership().voters == [self.member];
         if alone && self.leader().is_none() && self.may_lead() && !self.is_installing() {
@@ -348,9 +348,9 @@ impl Consensus {
             self.node.mut_store().hard_state = hard_state.clone();
             self.unsaved_commit = true;
         }
-        // If only the commit index has changed, saving it can wait for the next batch, because a restarted node learns it again from the
-        // leader or the entries. But the commit of a membership change is saved now. If a voter is lost permanently, the remaining voters
-        // may need to know that the change is complete.
+        // If only the commit index has changed, saving it can wait for the next batch, because a restarted node learns the index again from
+        // the leader or from the entries. But the commit of a membership change is saved now. If a voter is lost permanently, the remaining
+        // voters may need to know that the change is complete.
         let changes = |entry: &Entry| entry.get_entry_type() != EntryType::EntryNormal;
         let membership = ready.committed_entries().iter().any(changes);
         let save = ready.must_sync() || batch.snapshot.is_some() || !batch.entries.is_empty() || membership;
@@ -402,7 +402,7 @@ impl Consensus {
             match entry.get_entry_type() {
                 EntryType::EntryNormal if entry.data.is_empty() => content = Content::Empty,
                 EntryType::EntryNormal => content = Content::Command(entry.data.to_vec()),
-                // Such an entry is never expected: this module writes membership changes only in the second version of their format.
+                // Such an entry is never expected: this module writes membership changes only as `EntryConfChangeV2`.
                 EntryType::EntryConfChange => {
                     return Err(RaftError::Stored { what: "membership entry", why: format!("entry {index} is of an unknown kind") });
                 }
@@ -441,7 +441,7 @@ impl Consensus {
         if let Some(ready) = outstanding.ready {
             self.node.on_persist_ready(ready);
         }
-        // The state from the snapshot is applied. Report this to raft-rs.
+        // Tell raft-rs that the state from the snapshot has been applied.
         if let Some(index) = outstanding.snapshot {
             self.node.advance_apply_to(index);
         }

@@ -23,7 +23,7 @@ const UNSURE: &[u8] = b"unsure";
 pub struct Supported {
     /// The candidate's log must end here or later.
     pub log: LogPosition,
-    /// The candidate's term must be higher than this term, because the member may already have voted in this term.
+    /// The candidate's term must be higher than `after_term`, because the member might already have voted in `after_term`.
     pub after_term: u64,
 }
 
@@ -126,8 +126,8 @@ impl Consensus {
     /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's log, and asks the leader to probe again.
     ///
     /// Normally a member commits up to that index without comparing entries, because it has acknowledged these entries before. But a disk
-    /// that was restored from an old copy may lack the entries, or have entries of an earlier leader in their place. A log certainly
-    /// matches the leader's log only if its last entry is from the leader's term.
+    /// that was restored from an old copy may lack the entries, or have entries of an earlier leader in their place. A log is guaranteed to
+    /// match the leader's log only if its last entry is from the leader's term.
     fn check_commit(&mut self, heartbeat: &mut Message) {
         let is_missing = heartbeat.commit > self.last_index();
         if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {

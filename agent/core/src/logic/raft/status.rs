@@ -72,13 +72,13 @@ impl Consensus {
         self.reconfigured_in.is_some()
     }
 
-    /// Whether this peer has nearly the whole log (leader only), and durably knows the group's membership. The membership must be durable
-    /// because the peer may crash and lose unwritten data. After the restart it must still know the other members, which may be the only
-    /// ones left that can elect a leader.
+    /// Whether this peer has nearly the whole log, and has durably stored the group's membership (leader only). The membership must be
+    /// durable because the peer may crash and lose unwritten data. After the restart it must still know the other members, which may be the
+    /// only ones left that can elect a leader.
     pub fn is_caught_up(&self, member: MemberId) -> bool {
         let Some(progress) = self.node.raft.prs().get(member.0) else { return false };
-        // Use `matched` in every progress state, because it is always certain. After a snapshot, a peer stays in the state `Probe` while
-        // the log is idle.
+        // Do not require the state `Replicate`: after a snapshot, a peer stays in `Probe` while the log is idle. `matched` is reliable in
+        // every progress state.
         let nearly = progress.matched + 16 >= self.node.raft.raft_log.last_index() && progress.matched >= self.reconfigured_at;
         progress.state != ProgressState::Snapshot && progress.recent_active && nearly
     }

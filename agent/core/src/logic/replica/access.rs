@@ -9,7 +9,7 @@ use crate::model::{
 use std::sync::Arc;
 
 impl Replica {
-    /// Sends the drivers the newest list of nodes and their keys, the leader and the CAs, if any of these changed. The drivers check
+    /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
     /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
         let access = self.access_now();

@@ -1,7 +1,7 @@
 //! Handles the backup of the cluster's own state. Any manager creates a backup when an administrator asks for one, and the leader uploads a
 //! backup to the bucket every night. The first node of a new cluster can restore a backup.
 //!
-//! The replicated state does not record the uploads. A new leader stores the backup once more, which does no harm.
+//! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
 use super::Replica;
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
 /// The shortest time between two uploads.
 const UPLOAD_AGAIN_MS: u64 = 60_000;
 
-/// The uploads of one leader.
+/// The status of this leader's backup uploads.
 #[derive(Default)]
 pub(super) struct Uploads {
     /// The `backup_mark` of the file in the bucket.
@@ -36,7 +36,7 @@ pub(super) struct Uploads {
     /// The id and the mark of the upload that is under way.
     under_way: Option<(u64, u64)>,
     not_before: u64,
-    /// Why the last upload has failed.
+    /// Why the last upload failed.
     failure: Option<String>,
 }
 
@@ -61,7 +61,7 @@ impl Replica {
         Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
     }
 
-    /// The backup has the secrets of all projects, so it goes only to the bucket of the first project.
+    /// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
     fn backup_bucket(&self) -> Option<&Bucket> {
         self.state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !self.state.destroying)
     }
@@ -90,7 +90,7 @@ impl Replica {
         if leading.uploads.stored == Some(mark) {
             return;
         }
-        // If the bucket's key is missing, the plan reports this.
+        // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(Project::FIRST, &bucket.key);
         let Some(key) = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?)) else { return };
         let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
@@ -139,10 +139,10 @@ impl Replica {
         let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);
         let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.reply(ticket, Answer::Busy) };
         // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
-        // nothing is encrypted with the old or the new key.
+        // nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
         let (mut state, last_index) = (self.state.clone(), self.applied.max(backup.index));
-        self.log(Level::Info, format!("restores the backup of cluster {}", backup.state.cluster));
+        self.log(Level::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
     }

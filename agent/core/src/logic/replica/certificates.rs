@@ -23,7 +23,7 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
-/// The name under which the key of the account is encrypted. It contains a space, so it cannot collide with a host name.
+/// The name under which the ACME account's key is encrypted. It contains a space, so it cannot collide with a host name.
 const ACCOUNT: &str = "acme account";
 
 /// Before an order begins, the leader checks that the public name leads to this cluster. After this many checks (a few minutes), the order
@@ -34,8 +34,7 @@ const LOOKS_BEFORE_ORDER: u32 = 8;
 /// because in a new cluster the first checks come too early to succeed.
 const LOOKS_BEFORE_REPORT: u32 = 4;
 
-/// If a certificate that the user supplied has expired according to the cluster's clock, it is read again after this long, because the
-/// clock may have been wrong.
+/// A user-supplied certificate that the cluster's clock shows as expired is read again after this long, in case the clock was wrong.
 const EXPIRED_AGAIN_MS: u64 = 3_600_000;
 
 impl Replica {
@@ -75,7 +74,7 @@ impl Replica {
         Some(CertificateCall::Continue { name, authority, account, url: order.url.clone(), key, dns })
     }
 
-    /// Handles the result of a step. The result becomes a log command at once, because the next plan must know it.
+    /// Handles the result of a step. The result is proposed as a log command at once, because the next plan depends on it.
     pub(super) fn handle_certified(&mut self, id: u64, name: &str, outcome: Certified) {
         let now = self.now.mono;
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
@@ -128,7 +127,7 @@ impl Replica {
                 CertificateChange::Unusable {
                     name: name.into(),
                     source,
-                    why: format!("its certificate ended at {}", utc(until_ms)),
+                    why: format!("its certificate expired at {}", utc(until_ms)),
                     again_ms,
                 }
             }

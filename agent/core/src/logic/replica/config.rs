@@ -46,12 +46,12 @@ pub struct Config {
     pub assignment: Option<Orders>,
     /// Whether this node's provider can launch machines.
     pub has_provider: bool,
-    /// Where the cluster orders certificates if cluster.js names no authority. If this is `None`, the cluster orders none, because no
-    /// authority can reach this cluster.
+    /// Where the cluster orders certificates if cluster.js names no authority. `None` means that no authority can reach this cluster, so no
+    /// certificates are ordered by default.
     pub authority: Option<CertificateAuthority>,
     /// Whether this node's tasks end when the daemon is asked to stop; otherwise they keep running.
     pub on_stop_end_tasks: bool,
-    /// Maximum number of clients whose answers the leader remembers. Requests of further clients get `Busy`.
+    /// Maximum number of clients whose answers the leader remembers. Requests from any further clients get `Busy`.
     pub clients_max: usize,
     pub timings: Timings,
     pub build: Build,
@@ -84,7 +84,7 @@ impl Default for Build {
 }
 
 impl Config {
-    /// The newest kind of command that this node can always read, even after a return to the previous program.
+    /// The newest kind of command that this node can always read, even after a rollback to the previous program.
     pub(super) fn kinds_reported(&self) -> u32 {
         self.on_trial.unwrap_or(u32::MAX).min(self.build.kinds_known)
     }
@@ -117,9 +117,9 @@ pub struct Timings {
     pub election_min_ms: u64,
     pub election_max_ms: u64,
     pub lost_after_ms: u64,
-    /// A better node replaces a voter only after the node has been ready, and the set of voters unchanged, for this long.
+    /// A better node replaces a voter only if, for this long, the node has been ready and the set of voters has not changed.
     pub swap_after_ms: u64,
-    /// If a daemon gets no answer from a manager for this long after its start, it follows its last stored orders.
+    /// If no manager answers a daemon within this time after the daemon starts, the daemon follows its last stored orders.
     pub alone_after_ms: u64,
     /// A node that joined but has not reported since is removed after this long.
     pub join_expires_ms: u64,
@@ -127,7 +127,7 @@ pub struct Timings {
     pub older_programs_ms: u64,
     /// The cluster's time is set back once most voters' clocks have been behind it for this long.
     pub set_back_after_ms: u64,
-    /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once it has been absent this long.
+    /// A problem is posted to the `notify` URL once it has lasted this long. Its end is posted once the problem has been absent this long.
     pub notice_after_ms: u64,
     /// Answers to requests are remembered for at least this long.
     pub answers_kept_ms: u64,

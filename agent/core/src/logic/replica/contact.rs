@@ -39,7 +39,7 @@ pub(super) struct Contact {
     /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
     /// the seats of the other nodes.
     added_by: Option<NodeId>,
-    /// For each member that is missing in the state: the node that last sent messages as this member.
+    /// For each member that is missing from the state: the node that last sent messages as that member.
     senders: BTreeMap<MemberId, NodeId>,
     /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
     silent: BTreeMap<NodeId, u64>,
@@ -51,7 +51,7 @@ pub(super) struct Contact {
     asked_at: Option<u64>,
     /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
     sent: Option<Now>,
-    /// Round trip of the reports. It is smoothed, because the first report to a leader also includes the handshake.
+    /// The round-trip time of reports. It is smoothed, because the first report to a leader also includes the handshake.
     round_trip_ms: Option<u32>,
     /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
@@ -59,8 +59,8 @@ pub(super) struct Contact {
 
 /// A node counts as unreachable for this long after a failure to reach it.
 const SILENT_FOR_MS: u64 = 10_000;
-/// While there is no leader, a member that is silent for this long is considered missing. A live member would ask for votes more often than
-/// this.
+/// While there is no leader, a member that is silent for this long is considered missing. A live member would have asked for votes within
+/// this time.
 const MISSED_AFTER_MS: u64 = 5_000;
 
 impl Contact {
@@ -100,8 +100,8 @@ impl Contact {
         self.leader.clone()
     }
 
-    /// The node and address to which an answer to `member` must be sent. A new member has no state yet, so it uses the node that sent it
-    /// messages.
+    /// The node and address to which an answer to `member` must be sent. A new member has no state in which to look this up, so it answers
+    /// the node that sent the messages.
     pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
         let known = |id: NodeId| self.managers.iter().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
         let sender = self.senders.get(&member).copied().or(self.added_by);
@@ -115,7 +115,7 @@ impl Contact {
         }
     }
 
-    /// Records that `node` sent a message as `member`, which the state does not contain. Keeps at most `MANAGERS_MAX` entries.
+    /// Records that `node` sent a message as `member`, a member that is missing from the state. Keeps at most `MANAGERS_MAX` entries.
     pub(super) fn record_sender(&mut self, member: MemberId, node: NodeId) {
         if self.senders.len() >= MANAGERS_MAX && !self.senders.contains_key(&member) {
             self.senders.clear();
@@ -150,7 +150,7 @@ impl Replica {
                 self.contact.round_trip_ms = Some(before - before / 4 + took / 4);
             }
             self.contact.leader = leader;
-            // An answer without managers only names the leader: it contains no orders.
+            // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
@@ -197,7 +197,7 @@ impl Replica {
             Some(_) if self.is_behind() => true,
             Some(consensus) => {
                 let alone = self.state.nodes.len() == 1;
-                // A new member without a state gets messages from the leader, but may not know the address for its answers.
+                // A new member without a state gets messages from the leader, but might not know where to send its answers.
                 let has_no_state = self.applied == 0;
                 // A member whose elections fail again and again may have been removed from the cluster. It can learn this only from the
                 // answer to a report.
@@ -270,7 +270,7 @@ impl Replica {
 
     pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
         // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
-        // So try that address first, because the clone must be detected before the other members learn its address.
+        // Try that address first, because the clone must be detected before the other members learn its address.
         let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
@@ -309,8 +309,8 @@ impl Replica {
     pub(super) fn leader_address(&self) -> Option<(NodeId, String)> {
         match &self.consensus {
             Some(consensus) => {
-                // A learner never starts an election, so raft-rs would name a dead leader for ever. So check that the leader has sent a
-                // message recently.
+                // A learner never starts an election, so raft-rs would keep reporting a dead leader for ever. To prevent that, check that
+                // the leader has sent a message recently.
                 let heard = consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
                 let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
                 Some((leader.id, self.newest_address(leader)))

@@ -18,12 +18,12 @@ use crate::{
     },
 };
 
-/// How often a copy is read back to verify it. This transfers all of its data.
+/// How often a copy is verified by reading it back, which transfers all of its data.
 const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
 
 impl Replica {
-    /// Starts the copy, restore or move of this volume. Returns `None` if there is nothing to do, because the state has changed since the
-    /// plan was made.
+    /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan was made and there is
+    /// nothing left to do.
     pub(super) fn copy_volume(&mut self, repository: u64, volume: u64) -> Option<()> {
         let keeper = match self.state.repository(repository)?.keeper {
             Keeper::Node(node) => Ok(Access::Node(self.with_address(node)?)),
@@ -115,8 +115,9 @@ impl Replica {
         let is_own = self.state.repository(repository).is_some_and(|copies| copies.origin.is_none());
         match access {
             Ok(access) if is_own && !never_worked => self.effects.push_back(Effect::DeleteFromBucket(repository, Box::new(access))),
-            // The files are not deleted in three cases: the access key was removed, no copy ever succeeded (so the bucket may not exist),
-            // or the files belong to an earlier cluster. Report success anyway, so that the record does not stay in the state for ever.
+            // The files are left in the bucket in three cases: the access key was removed, no copy ever succeeded (so the bucket may not
+            // exist), or the files belong to an earlier cluster. Report success anyway, so that the record does not stay in the state for
+            // ever.
             _ => self.handle_node_answer(key, true),
         }
     }

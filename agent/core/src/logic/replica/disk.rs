@@ -1,4 +1,4 @@
-//! Notices slow and full disks of managers, so that administrators learn why elections fail or a node stops.
+//! Detects when a manager's disk is slow or full, so that administrators learn why elections fail or a node stops.
 //!
 //! A manager must store a vote or an entry before it answers. So a slow disk delays elections and writes.
 

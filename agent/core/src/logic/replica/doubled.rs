@@ -1,15 +1,16 @@
-//! Notices that two processes run as one node, because a data folder was copied to another machine.
+//! Detects when two processes run as the same node, which happens if a data folder is copied to another machine.
 //!
 //! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place, which
 //! means that the cluster treats it as the real node. While that process keeps sending messages, the reports of the other process are
-//! refused. So the other process gets no tasks to run and no Raft messages. No process is stopped, because only an administrator knows
+//! refused. So the other process gets no tasks to run and no Raft messages. Neither process is stopped, because only an administrator knows
 //! which machine has the right data.
 
 use super::Replica;
 use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
 use std::collections::BTreeMap;
 
-/// Two processes count as running at once if their messages overlap for longer than this. Delayed messages can cause a shorter overlap.
+/// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can
+/// cause a shorter overlap.
 const OVERLAP_MS: u64 = 2_000;
 /// A node's new address is accepted only after its former process has been silent for this long.
 const SILENT_MS: u64 = 3_000;
@@ -72,8 +73,8 @@ impl Replica {
         }
     }
 
-    /// Records the process that has sent the report. Returns true if the report must be refused, because another process runs as the same
-    /// node, or may still be running.
+    /// Records the process that has sent the report. Returns true if the report must be refused because another process is, or may still
+    /// be, running as the same node.
     pub(super) fn is_doubled(&mut self, report: &Report) -> bool {
         if report.node == self.config.node {
             self.hear_process(report.node, self.config.boot, Some(&self.config.address.clone()));
@@ -96,7 +97,7 @@ impl Replica {
             _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
             (true, true) => other.last + COPY_WAITS_MS > now,
             (true, false) => other.last + SILENT_MS > now,
-            // Both name the same address.
+            // Both processes report the same address.
             (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
             (false, false) => false,
         };
@@ -104,7 +105,7 @@ impl Replica {
         has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
     }
 
-    /// Called when node `by` has refused this node's report, because another process runs as this node.
+    /// Called when node `by` has refused this node's report on the grounds that another process is running as this node.
     pub(super) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
         self.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });

@@ -36,7 +36,7 @@ impl Replica {
         self.leading.as_ref().zip(self.state.nodes.get(&node)).is_some_and(|(leading, node)| leading.cannot_call(node))
     }
 
-    /// Adds entries for hidden nodes to a node's link table: the connections that the node must open, and which connections are relayed.
+    /// Adds entries for hidden nodes to a node's link table: which connections the node must open, and which are relayed.
     /// Only the leader knows which nodes are hidden.
     pub(super) fn add_hidden_nodes(&self, node: NodeId, links: &mut LinkTable) {
         let Some(leading) = &self.leading else { return };
@@ -54,7 +54,7 @@ impl Replica {
                 let callers = self.state.nodes_calling(*node, &self.state.links_of(*node));
                 callers.keys().any(|caller| hidden.contains(caller))
             };
-            // The leader needs a process for relaying only if one hidden node has a link to another.
+            // The leader needs a relay process only if one hidden node has a link to another.
             if hidden.iter().any(is_called) {
                 links.connects = hidden.into_iter().collect();
             }

@@ -59,7 +59,7 @@ impl Replica {
         let stamp_ms = self.clock.reading(self.now.mono);
         match credential.is_some_and(|credential| self.state.invites(&credential, node, stamp_ms)) {
             true => self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done }),
-            false => self.refuse(ticket, "token_unknown", "this manager knows no valid token of this node".into()),
+            false => self.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
         }
     }
 
@@ -69,8 +69,8 @@ impl Replica {
         let Some(keyring) = &self.config.keyring else {
             return self.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
-        // Machines that were launched by an earlier build send the token itself instead of a proof. Accept that only until the upgrade is
-        // finished.
+        // Machines launched by an earlier build send the token itself instead of proving that they have it. Accept that only until the
+        // upgrade is finished.
         if token.sent && self.state.allows(token::KIND_OF_KEYS) {
             return self.refuse(
                 ticket,

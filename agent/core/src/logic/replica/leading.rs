@@ -21,8 +21,8 @@ use crate::{
 use std::collections::BTreeMap;
 
 const PLAN_EVERY_MS: u64 = 500;
-/// A plan may be delayed by this much. Usually the node wakes up within this time to send heartbeats, so it need not wake up only for the
-/// plan.
+/// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
+/// wake-up for the plan.
 const PLAN_WAITS_MS: u64 = 200;
 /// A node that sent a message within this time is alive, even if the provider's list omits its instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
@@ -43,7 +43,7 @@ pub(super) struct Leading {
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) allowances: Allowances,
-    /// Nodes whose configuration has labels that their token does not allow, and the reason as text.
+    /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
@@ -66,7 +66,7 @@ impl Leading {
         self.proposed_to = self.proposed_to.max(index);
     }
 
-    /// Records whether the node reaches this leader at the leader's own address.
+    /// Records whether the node can reach this leader at the address that the leader advertises.
     pub(super) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.observed.record_way_back(node, has_way_back, now);
     }
@@ -188,15 +188,15 @@ impl Replica {
         proposed
     }
 
-    /// Whether a `ClockSetBack` entry is not applied yet. Any command proposed now would get a timestamp from before the correction, and
-    /// would move the cluster's time ahead again.
+    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
+    /// correction, and would move the cluster's time ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied)
     }
 
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
-            // Do not raise the ceiling while a join is not applied yet, because the joining node may run an older program.
+            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
             Decision::Propose(Command::KindsAllow(_)) if self.unapplied(|command| matches!(command, Command::Join { .. })).is_some() => {
                 false
             }
@@ -363,7 +363,7 @@ impl Replica {
                             found.state = Some(InstanceState::Failed);
                             observed.launch_refused(why.clone(), began, now);
                         }
-                        // The machine does not exist any more, which is the wanted result.
+                        // The machine no longer exists, which is the desired result.
                         CallKey::Terminate(_) if final_ => found.state = Some(InstanceState::Terminated),
                         _ => {}
                     }
@@ -428,7 +428,7 @@ impl Replica {
         self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied >= at)
     }
 
-    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter, so that it can take over.
+    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter that can take over.
     pub(super) fn ask_to_step_down(&mut self) {
         if let Some(leading) = &mut self.leading {
             leading.observed.ask_to_step_down(self.now.mono);
@@ -454,7 +454,7 @@ impl Replica {
 
     pub(super) fn leading_deadline(&self) -> Option<u64> {
         let leading = self.leading.as_ref()?;
-        // The next plan waits until these entries are applied. It starts as soon as they are, so it needs no deadline.
+        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
         if self.applied < leading.begins_at?.max(leading.proposed_to) {
             return None;
         }

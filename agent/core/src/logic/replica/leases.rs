@@ -2,8 +2,8 @@
 //! restored elsewhere if the node is lost (see `model::lease`).
 //!
 //! A leader grants a lease like a linearizable read: after the request has arrived, a majority must confirm that the leader still leads. So
-//! the term of any later leader begins after the request. That leader waits for the full length of a lease before it restores a volume, so
-//! the lease has expired by then.
+//! the term of any later leader begins after the request. A later leader waits for the full length of a lease before it restores a volume,
+//! so the lease has expired by then.
 //!
 //! A node that is marked as lost gets no lease, because the restore of its volumes may have begun. The log entry that marks the node as
 //! ready again also cancels that restore.
@@ -15,8 +15,8 @@ use crate::model::{
     node::NodeState,
 };
 
-/// A lease is ignored if the answer took longer than this, measured by the wall clock. The machine may have been suspended meanwhile, and
-/// its monotonic clock does not advance during a suspension.
+/// A lease is ignored if the answer that grants it took longer than this to arrive, measured by the wall clock. The machine may have been
+/// suspended meanwhile, and its monotonic clock does not advance during a suspension.
 const ANSWERED_WITHIN_MS: u64 = 15_000;
 
 impl Replica {

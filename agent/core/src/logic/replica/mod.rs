@@ -16,7 +16,7 @@
 //! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
-//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the majority was lost; the cluster's own backup; SIGTERM
+//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
 //! - `rotation.rs`: replacing the CA
 //! - `access.rs`: which certificates the drivers accept
 //! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow and full disks
@@ -201,8 +201,8 @@ impl Replica {
         } else if let Some(genesis) = replica.config.originate.take() {
             replica.originate(genesis)?;
         } else if replica.config.keyring.take().is_some() {
-            // Only members of the Raft group may keep the keyring, so delete it. The last process ended too early: either it had given up
-            // its seat but not deleted the keyring yet, or it had got the keyring but not taken the seat yet.
+            // Only members of the Raft group may keep the keyring, so delete it. The previous process ended too early: either it had given
+            // up its seat but not yet deleted the keyring, or it had received the keyring but not yet taken the seat.
             replica.effects.push_back(Effect::Keyring(None));
         }
         replica.settle();
@@ -329,7 +329,7 @@ impl Replica {
         effect
     }
 
-    /// Monotonic milliseconds at which `Input::Tick` is due.
+    /// The monotonic time, in milliseconds, at which `Input::Tick` is due.
     pub fn poll_deadline(&self) -> u64 {
         let mut due = u64::MAX;
         if let Some(consensus) = &self.consensus {
@@ -464,7 +464,7 @@ impl Replica {
         }
         let many_entries = consensus.entries_since_snapshot() >= ENTRIES_PER_SNAPSHOT;
         let many_bytes = consensus.log_bytes() > LOG_BYTES_MAX / 2 && consensus.entries_since_snapshot() > 0;
-        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until the next one.
+        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until it is busy again.
         let idle = self.now.mono >= self.applied_at + IDLE_MS && consensus.entries_since_snapshot() > IDLE_ENTRIES;
         if consensus.take_wants_snapshot() || many_entries || many_bytes || idle {
             consensus.compact(Arc::new(self.state.encode()));

@@ -1,9 +1,9 @@
-//! Finds the other managers again if their addresses have changed while no node leads.
+//! Finds the other managers again if their addresses have changed and there is no leader.
 //!
-//! A node with a new address reports it to the leader, which records it in the state. If most managers have moved, for example into another
-//! network, no node can lead, so the state keeps their old addresses. But each member then sends its reports to all addresses that it
-//! knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it knows.
-//! Raft messages go to these addresses until the state has newer ones.
+//! Normally a node reports its new address to the leader, which records the address in the state. If most managers have moved, for example
+//! into another network, no node can lead, so the state keeps their old addresses. But each member then sends its reports to all addresses
+//! that it knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it
+//! knows. Raft messages go to these addresses until the state has newer ones.
 
 use super::Replica;
 use crate::model::{
@@ -28,7 +28,7 @@ struct NewAddress {
 }
 
 impl Replica {
-    /// The node's address, even if the state does not contain the newest one yet.
+    /// The node's newest known address, even if the state does not contain it yet.
     pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
         let moved = self.moved.0.get(&node.id).filter(|moved| moved.before == node.address);
         moved.map_or(&node.address, |moved| &moved.now).clone()
@@ -45,7 +45,7 @@ impl Replica {
         self.moved.0.remove(&node);
     }
 
-    /// The leader has answered a report from this address. Remember the address. Otherwise a member whose log is behind would send its Raft
+    /// Remembers the address at which the leader has answered a report. Otherwise a member whose log is behind would send its Raft
     /// answers to the leader's former address, and would never get the entries that contain the new address.
     pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str) {
         let Some(record) = self.state.nodes.get(&leader).filter(|_| self.consensus.is_some()) else { return };
@@ -66,7 +66,7 @@ impl Replica {
         }
     }
 
-    /// Records the address, but only while this member has no leader, because a leader keeps the addresses in the state up to date.
+    /// Records the address, but only while this member has no leader. If there is a leader, it keeps the addresses in the state up to date.
     fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool) {
         let Some(record) = self.state.nodes.get(&node).filter(|record| record.member.is_some() && node != self.config.node) else { return };
         if self.consensus.is_none() || self.leader_address().is_some() || !is_address(address) {

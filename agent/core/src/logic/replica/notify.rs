@@ -56,6 +56,6 @@ impl Replica {
     /// Why the last notice could not be posted. The status shows this as a problem, but no notice is posted about it.
     pub(super) fn notices_fail(&self) -> Option<String> {
         let (why, url) = (self.leading.as_ref()?.notices.failure()?, self.state.settings.notify.as_ref()?);
-        Some(format!("cannot post problems to {}: {why}; `notify` in cluster.js has the URL", notice::shown(url)))
+        Some(format!("cannot post problems to {}: {why}; the URL is set by `notify` in cluster.js", notice::shown(url)))
     }
 }

@@ -22,7 +22,7 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct OldData {
-    /// The last member that was found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
+    /// The member most recently found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
     /// out.
     forgetful: Option<(MemberId, u64, u64)>,
     /// A node that reported a log index beyond the end of this leader's log, that index, and the time of the report.

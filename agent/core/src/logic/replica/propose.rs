@@ -24,7 +24,7 @@ pub(super) enum Refusal {
     Raft(NotProposed),
 }
 
-pub(super) const NOT_YET: &str = "this needs the upgrade to be finished: `disco upgrade --finish`, after which there is no way back";
+pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco upgrade --finish`, after which there is no way back";
 
 impl Replica {
     pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), Refusal> {
@@ -32,7 +32,7 @@ impl Replica {
         if kind > self.state.kinds_allowed() && !raises {
             return Err(Refusal::NotYet);
         }
-        // A node outside the group does not read the log, and becomes a member only once it understands the log's commands.
+        // Check only members. Other nodes do not read the log, and become members only once they understand the log's commands.
         let in_group = |member| self.consensus.as_ref().is_some_and(|c| c.membership().contains(member));
         let cannot_read = |n: &&NodeRecord| n.commands_known < kind && n.member.is_some_and(in_group);
         if let Some(old) = self.state.nodes.values().find(cannot_read) {
@@ -43,8 +43,8 @@ impl Replica {
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.clock.reading(self.now.mono),
-            // The cluster's time is being set back, so other commands must wait. But a new leader needs this entry before it can do
-            // anything else, so propose it at once. A timestamp of 0 does not affect the cluster's time.
+            // The cluster's time is being set back, so other commands must wait. But a new leader needs its `Leading` entry before it can
+            // do anything else, so propose that one at once. A timestamp of 0 does not affect the cluster's time.
             true if matches!(command, Command::Leading(_)) => 0,
             true => return Err(Refusal::Raft(NotProposed::Full)),
         };
@@ -90,7 +90,7 @@ impl Replica {
         clients.has_settled(up_to).then_some(Command::ClientsForget(up_to))
     }
 
-    /// Log index of the newest command that is in this node's log but not applied yet, and for which `is_wanted` is true.
+    /// Searches the commands in this node's log that are not applied yet. Returns the index of the newest one that satisfies `is_wanted`.
     pub(super) fn unapplied(&self, is_wanted: impl Fn(&Command) -> bool) -> Option<u64> {
         let ahead = self.consensus.as_ref()?.commands_after(self.applied);
         let is_one = |bytes: &[u8]| codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command));

@@ -1,4 +1,4 @@
-//! Linearizable reads: a quorum confirms the leader once for each batch of reads, then the applied state answers them.
+//! Linearizable reads: a quorum confirms the leader once per batch of reads, which are then answered from the applied state.
 
 use super::Replica;
 use crate::model::{
@@ -7,8 +7,8 @@ use crate::model::{
     query::{Answer, Query},
 };
 
-/// raft-rs sometimes drops a read-index request without an error. So the request is repeated with a new context (the id of the request)
-/// after this time.
+/// raft-rs sometimes drops a read-index request without an error. So an unanswered request is repeated after this time, with a new context
+/// (raft-rs' term for the id of the request).
 const ASK_AGAIN_MS: u64 = 500;
 
 struct Read {
@@ -34,12 +34,12 @@ impl Read {
 
 #[derive(Default)]
 pub(super) struct Reads {
-    /// Reads for which no confirmation was requested yet.
+    /// Reads for which no confirmation has been requested yet.
     waiting: Vec<Read>,
     /// The context of the confirmation that is under way, and when it was requested.
     asked: Option<(u64, u64)>,
     confirming: Vec<Read>,
-    /// Confirmed reads, each batch with a log index. They are answered once this index is applied.
+    /// Batches of confirmed reads, each with a log index. A batch is answered once its index is applied.
     confirmed: Vec<(u64, Vec<Read>)>,
     contexts: u64,
 }
@@ -57,8 +57,8 @@ impl Reads {
         self.waiting.push(Read { purpose, deadline: now + REQUEST_TIMEOUT_MS });
     }
 
-    /// Whether a lease request of node `of` is waiting for its confirmation. `None` means the leader's own lease. Each node has at most one
-    /// waiting request. The limit for pending reads does not apply to lease requests, so that a flood of reads cannot block them.
+    /// Whether a lease request from the given node is waiting for its confirmation. `None` means the leader's own lease. Each node has at
+    /// most one waiting request. The limit for pending reads does not apply to lease requests, so that a flood of reads cannot block them.
     pub(super) fn confirms_lease_of(&self, of: Option<NodeId>) -> bool {
         self.all().any(|read| match read.purpose {
             Purpose::Query(..) => false,
@@ -67,7 +67,7 @@ impl Reads {
         })
     }
 
-    /// Handles the contexts that the quorum confirmed, each with its log index. Confirmations of any context except the newest are ignored.
+    /// Handles the contexts that the quorum confirmed, each with its log index. All contexts except the newest are ignored.
     pub(super) fn confirmed(&mut self, states: Vec<(u64, u64)>) {
         for (context, index) in states {
             if self.asked.take_if(|(asked, _)| *asked == context).is_some() {

@@ -21,9 +21,9 @@ use crate::{
 };
 use std::sync::Arc;
 
-/// How far log indexes jump. This is more entries than the lost managers can have written without this node's knowledge.
+/// How far log indexes jump. The lost managers cannot have written this many entries without this node's knowledge.
 const INDEX_JUMP: u64 = 1 << 20;
-/// How far terms jump, because the lost managers may have elected leaders that this node does not know.
+/// How far terms jump. The jump is needed because the lost managers may have elected leaders without this node's knowledge.
 const TERM_JUMP: u64 = 1 << 10;
 
 /// A majority that can communicate elects a leader within this time.
@@ -76,8 +76,8 @@ impl Replica {
             return Ok(());
         }
         // A majority seems to be left. But some of these managers may have given up their seats without this node's knowledge, and then no
-        // election can succeed. So a recovery is still allowed if three conditions hold. The client has named all silent managers. No
-        // leader was elected for `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so they cannot
+        // election can succeed. So a recovery is still allowed if three conditions hold. The client has named all silent managers. There
+        // has been no leader for `ELECTS_WITHIN_MS`. And the other remaining managers have no majority without this node, so they cannot
         // form a second cluster.
         let all_named = view.missing.iter().all(|n| lost.contains(&n.id));
         let needed = !is_majority(&group, |member| !is_lost(member) && Some(*member) != self.consensus.as_ref().map(|c| c.member()));
@@ -101,13 +101,13 @@ impl Replica {
         let member = state.recover(self.config.node, lost, last_index);
         self.log(
             Level::Warn,
-            format!("continues alone from log index {last_index} as member {}, without the lost managers {lost:?}", member.0),
+            format!("continuing alone from log index {last_index} as member {}, without the lost managers {lost:?}", member.0),
         );
         self.continue_alone(ticket, &state, member, last_index);
     }
 
-    /// Begins a group of one with this state, in which this node has the seat `member`. The log begins far after `last_index`. Answers
-    /// when the state is durable.
+    /// Starts a single-member group from `state`, with this node in the seat `member`. The new log begins far beyond `last_index`. The
+    /// client is answered once the state is durable.
     pub(super) fn continue_alone(&mut self, ticket: Ticket, state: &State, member: MemberId, last_index: u64) {
         let Some(consensus) = &self.consensus else { return };
         let (term, number) = (consensus.term() + TERM_JUMP, consensus.number());

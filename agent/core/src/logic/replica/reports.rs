@@ -2,7 +2,7 @@
 //!
 //! A faulty or malicious node may send reports at any rate, with different content each time. The leader updates the node's record only for
 //! changes that matter. It also limits the rate of log entries for each node. The limit is high enough for an honest node with many busy
-//! tasks. A change that the leader leaves out is not lost, because the node's next report contains it again.
+//! tasks. A change that the leader skips is not lost, because the node's next report contains it again.
 
 use super::Replica;
 use crate::model::{
@@ -20,10 +20,10 @@ use std::collections::BTreeMap;
 
 /// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
-/// A difference in memory below this fraction (1/16) is not a change.
+/// A reported memory size counts as changed only if it differs from the recorded size by more than this fraction (1/16).
 const MEMORY_PART: u64 = 16;
-/// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. An honest node does not need more
-/// to report changes of its tasks.
+/// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. That is enough for an honest node
+/// to report changes to its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
@@ -81,7 +81,8 @@ pub(super) struct Description {
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
         if self.is_doubled(&report) {
-            // The node may only have moved, and be waiting for the leader to accept its new address. So it must not be marked as lost.
+            // The node may simply have moved, in which case it is waiting for the leader to accept its new address. So it must not be
+            // marked as lost.
             self.heard(report.node);
             return self.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
         }
@@ -135,7 +136,7 @@ impl Replica {
             }
         }
         if !self.leads_settled() {
-            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would end tasks, so send none.
+            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would stop tasks, so send no orders.
             // But the node must learn who leads.
             let answer = Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() };
             return self.reply(ticket, answer);
@@ -180,7 +181,7 @@ impl Replica {
         };
         match command(labels) {
             Ok(command) => Description { command, refused_labels: None },
-            // The node keeps its labels, but it can still get its new name.
+            // The new labels were refused. The node keeps its old labels, but it can still get its new name.
             Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
         }
     }

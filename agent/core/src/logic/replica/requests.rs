@@ -78,8 +78,8 @@ impl Replica {
         }
     }
 
-    /// Whether the client may do this write. If a script sent the write, returns the script's term as a fence: the write takes effect only
-    /// in that term.
+    /// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
+    /// effect only in that term.
     fn may_write(&self, principal: &Principal, op: &Op) -> Result<Option<u64>, (&'static str, String)> {
         let denied = |why: &str| Err(("denied", why.to_owned()));
         let Principal::Script { term, project } = principal else {
@@ -119,7 +119,7 @@ impl Replica {
         }
         let mut token = None;
         let command = match op {
-            // Older builds use separate commands for changes to the first project, so convert to those commands.
+            // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {
@@ -176,8 +176,8 @@ impl Replica {
         self.propose_for(ticket, Some(id), fence, command, token);
     }
 
-    /// A leader cannot remove itself. It transfers leadership, and the client must repeat the request to the next leader. If no other node
-    /// votes, another node must become a voter first.
+    /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it transfers leadership, and the client must
+    /// repeat the request to the next leader. If the leader is the only voter, another node must become a voter first.
     fn leave_first(&mut self, ticket: Ticket) {
         let can_leave = self.with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok()).unwrap_or_default();
         let Some(consensus) = &mut self.consensus else { return };
@@ -321,8 +321,8 @@ impl Replica {
         }
     }
 
-    /// Asks the client to repeat its request. Used while a new leader has not applied all decisions of earlier leaders, because such a
-    /// leader could refuse the request wrongly.
+    /// Asks the client to repeat its request. Used until a new leader has applied all decisions of earlier leaders, because until then it
+    /// could wrongly refuse the request.
     pub(super) fn ask_again(&mut self, ticket: Ticket) {
         self.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }

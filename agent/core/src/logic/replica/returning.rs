@@ -1,11 +1,11 @@
 //! Protects the cluster from a member that restarts with outdated data. The member's disk may be an old copy, or the cluster may have
 //! continued without this member.
 //!
-//! So the member first sends a report to the nodes that it knows, and takes no part in elections until they have answered. The answers say
-//! where their logs end. From then on the member supports only candidates whose logs contain the reported entries. It waits for answers
-//! only for a limited time, because a majority must be able to start without the others. The member may stop waiting too early and be
-//! elected. To detect this later, a leader keeps sending reports to the nodes that are marked as lost. `docs/decisions/0012` explains the
-//! limits.
+//! A restarted member therefore first sends a report to the nodes that it knows, and takes no part in elections until they have answered.
+//! Each answer says where that node's log ends. From then on the member supports only candidates whose logs contain the reported entries.
+//! It waits for answers only for a limited time, because a majority of the members must be able to start without the rest. There is thus a
+//! risk that the member stops waiting too early and is elected. To detect this later, a leader keeps sending reports to the nodes that are
+//! marked as lost. `docs/decisions/0012` explains the limits of this protection.
 
 use super::Replica;
 use crate::{
@@ -21,8 +21,7 @@ use std::collections::BTreeSet;
 
 /// How long a member waits for other members that do not answer.
 const WAITS_MS: u64 = 3_000;
-/// How long the member waits if it has not tried to send its report to all addresses yet, or if it cannot reach the leader that the others
-/// name.
+/// How long the member waits if it has not yet tried all addresses, or if it cannot reach the node that the others name as the leader.
 const WAITS_MS_MAX: u64 = 10_000;
 /// How long a voter with a longer log is preferred. The preference is temporary, because that voter's last entries may not be committed,
 /// and the voter may fail.
@@ -31,11 +30,12 @@ const PREFERRED_MS: u64 = 8_000;
 #[derive(Debug, Default)]
 pub(super) struct Returning {
     asking: Option<Asking>,
-    /// The newest committed entry of another member. Every rightful leader has it.
+    /// The newest entry that another member has reported as committed. Every legitimate leader has this entry.
     committed: LogPosition,
-    /// Where the newest log among the other voters ends, and until when a candidate's log must reach that position.
+    /// The end of the newest log among the other voters, and a time. Until that time, this member supports only candidates whose logs reach
+    /// that position.
     preferred: (LogPosition, u64),
-    /// The highest term of another voter.
+    /// The highest term that another voter has reported.
     term: u64,
 }
 
@@ -49,7 +49,7 @@ struct Asking {
 }
 
 impl Returning {
-    /// Begins to ask the other nodes where their logs end. Until the time `since`, the member stops asking only if a leader answers.
+    /// Begins to ask the other nodes where their logs end. Before the time `since`, only an answer from a leader ends the asking.
     pub(super) fn ask(&mut self, since: u64) {
         let since = self.asking.as_ref().map_or(since, |asking| asking.since.max(since));
         self.asking = Some(Asking { since, answered: BTreeSet::new(), tried_at: None });
@@ -130,14 +130,14 @@ impl Replica {
             return false;
         }
         let mut members = self.state.nodes.values().filter(|node| node.member.is_some() && node.id != self.config.node);
-        // If a member has not answered, require a report that began after the waiting time. An earlier report may have been sent just
+        // If a member has not answered, require a report that began after `WAITS_MS` had passed. An earlier report may have been sent just
         // before that member started.
         let is_complete =
             asking.tried_at.is_some_and(|at| at >= asking.since + WAITS_MS || members.all(|node| asking.answered.contains(&node.id)));
         is_complete || waited_ms >= WAITS_MS_MAX || self.report_addresses().is_empty() && self.possible_managers().next().is_none()
     }
 
-    /// The nodes that may be managers without this node's knowledge. If this node leads, returns only lost nodes.
+    /// The nodes that might have become managers without this node knowing. If this node leads, returns only lost nodes.
     pub(super) fn possible_managers(&self) -> impl Iterator<Item = ManagerAddress> {
         let may_manage = |node: &&NodeRecord| node.admitted == Role::Manager || node.preference == Some(Role::Manager);
         let is_unknown = |node: &&NodeRecord| if self.leading.is_some() { node.state == NodeState::Lost } else { node.member.is_none() };

@@ -1,7 +1,7 @@
 //! Replaces the cluster's certificate authority (CA). Every manager must have the new keys on disk before the log mentions the new CA.
 //!
 //! The log never contains private keys. So the leader sends them to each member of the group, in the same way as it sends the keyring (the
-//! cluster's private keys) to a new member. It proposes the new CA once all members have the keys, so that any later leader can sign
+//! cluster's private keys) to a new member. It proposes the new CA only after all members have the keys, so that any later leader can sign
 //! certificates. Nodes that become members meanwhile get the leader's keyring, which contains the new keys. Until the new CA is proposed,
 //! the cluster uses only the old CA, so the client may repeat its request.
 
@@ -29,7 +29,7 @@ pub(super) struct KeyDistribution {
     request: RequestId,
     ca: Vec<u8>,
     deadline_ms: u64,
-    /// Members that have not confirmed receiving the keys, and whether the leader has sent them the keys.
+    /// The members that have not confirmed receipt of the keys. The flag says whether the leader has sent the keys to that member.
     unconfirmed: BTreeMap<MemberId, bool>,
 }
 
@@ -67,7 +67,8 @@ impl Replica {
         self.unapplied(|command| matches!(command, Command::CaIntroduce(_))).is_some()
     }
 
-    /// Sends the keys to members that have not confirmed them, proposes the new CA once all have, and gives up after a while.
+    /// Sends the keys to the members that have not confirmed receipt yet. Proposes the new CA once all members have confirmed, or gives up
+    /// if that takes too long.
     pub(super) fn continue_key_distribution(&mut self) {
         let Some(mut key_distribution) = self.key_distribution.take() else { return };
         key_distribution.unconfirmed.retain(|member, _| self.state.node_of_member(*member).is_some());
@@ -85,8 +86,8 @@ impl Replica {
             let free = self.leading.as_ref().is_some_and(|l| l.may_call(CallKey::AddMember(*member), self.now.mono));
             if let (true, Some(node)) = (free, self.state.node_of_member(*member).map(|n| n.id)) {
                 *sent = true;
-                // The call that gives a node its seat also contains the keyring. A node that already has the seat takes only the new keys
-                // from it.
+                // The call that gives a node its seat also contains the keyring. A node that already has its seat takes only the new keys
+                // from that keyring.
                 self.call(Call::AddMember { node, member: *member });
             }
         }
@@ -115,8 +116,8 @@ impl Replica {
     }
 
     /// Handles a keyring that the leader sends to a node that is a member already: stores only the new CA's keys from it. Returns false if
-    /// this node refuses the new keys. It refuses them if it still needs the keys of the last rotation, or if they come from an earlier
-    /// leader.
+    /// this node refuses the new keys, either because it still needs the keys of the last rotation, or because the new keys come from an
+    /// earlier leader.
     pub(super) fn accept_next_keys(&mut self, received: Keyring) -> bool {
         let Some(keyring) = &self.config.keyring else { return false };
         let Some(next) = received.next else { return true };
@@ -132,8 +133,8 @@ impl Replica {
     }
 
     /// Whether the stored keys of `ca` must be kept. They must be kept if `ca` takes part in the current rotation, or if one of this node's
-    /// certificates depends on `ca`. The second check is for a node that is far behind: it can get a certificate from the new CA before it
-    /// applies the start of the rotation. If the certificate status is unknown, the keys are kept.
+    /// certificates depends on `ca`. The second check matters for a node that is far behind, because such a node can get a certificate from
+    /// the new CA before it applies the start of the rotation. If the certificate status is unknown, the keys are kept.
     fn must_keep_keys_of(&self, ca: &[u8]) -> bool {
         let is_in_rotation = self.state.rotation.as_ref().is_some_and(|r| r.ca == ca || self.state.ca == ca);
         let mark = token::ca_mark(ca);

@@ -1,4 +1,4 @@
-//! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles the messages sent to it.
+//! Manages this node's seat (its membership in the Raft group): takes and leaves the seat, and handles incoming Raft messages.
 
 use super::{Level, Replica, Waiting, contact::Contact, reads::Reads, returning::Returning};
 use crate::{
@@ -56,7 +56,7 @@ impl Replica {
             Kind::Begin(batch, member) => {
                 let restored =
                     Restored { member: Some(member), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
-                // This process has just written the data, so it need not ask other nodes whether its disk is old.
+                // This process has just written the data, so it need not check with other nodes whether the data on its disk is outdated.
                 self.resume(member, &restored).map(|()| self.returning = Returning::default())
             }
             Kind::Take(member) => self.resume(member, &Restored { member: Some(member), ..Restored::default() }),
@@ -106,8 +106,8 @@ impl Replica {
         self.give_up_seat(Some(ticket));
     }
 
-    /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the group. This is the only way to inform a
-    /// node to which the leader cannot connect.
+    /// Leaves the seat if the leader's answer to a report says that the seat is no longer in the group. If the leader cannot connect to
+    /// this node, that answer is the only way for the node to find out.
     pub(super) fn leave_seat(&mut self, seat: Option<MemberId>) {
         if self.seat_change.is_none() && seat.is_some() && self.consensus.as_ref().map(Consensus::member) == seat {
             self.give_up_seat(None);
@@ -172,7 +172,7 @@ impl Replica {
 
     pub(super) fn handle_raft(&mut self, from: NodeId, to: MemberId, messages: &[Vec<u8>]) {
         let dropped: Vec<String> = messages.iter().filter_map(|bytes| self.step(from, to, bytes, None).err()).collect();
-        // Log one line for each batch, so that a sender cannot fill the log.
+        // Log at most one line per batch, so that a sender cannot fill the log.
         if let Some(why) = dropped.first() {
             self.log(Level::Warn, format!("dropped {} of {} Raft messages from node {from}: {why}", dropped.len(), messages.len()));
         }
@@ -212,9 +212,9 @@ impl Replica {
     }
 
     /// Whether `from` may send messages as `member`. A node may do this only for its own seat; its certificate identifies the node. If the
-    /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only if the
-    /// sender is known to be a manager from some other source. It is refused if this node leads, because a leader's state is never behind.
-    /// It is also refused if the seat is an old one, because such a seat was given up for good.
+    /// state names no node for the seat, the seat may be newer than this node's copy of the state. Then the message is accepted only if
+    /// this node has learned in some other way that the sender is a manager. It is refused if this node leads, because a leader's state is
+    /// never behind. It is also refused if the seat is an old one, because such a seat was given up for good.
     fn may_send_as(&self, from: NodeId, member: MemberId) -> bool {
         match self.state.node_of_member(member) {
             Some(owner) => owner.id == from,

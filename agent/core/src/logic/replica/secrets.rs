@@ -23,10 +23,10 @@ impl Replica {
     /// Why the value is not allowed.
     pub(super) fn seal_secret(keyring: &Keyring, key: SecretName, value: &SecretValue) -> Result<Command, String> {
         if value.as_bytes().is_empty() || value.as_bytes().len() > SECRET_BYTES_MAX {
-            return Err(format!("a secret has 1 to {SECRET_BYTES_MAX} bytes, this one {}", value.as_bytes().len()));
+            return Err(format!("a secret must have 1 to {SECRET_BYTES_MAX} bytes, but this one has {}", value.as_bytes().len()));
         }
         if key.name.starts_with(REGISTRY) && value.as_login().is_none() {
-            return Err("the login for a registry is USER:PASSWORD".into());
+            return Err("the login for a registry must have the form USER:PASSWORD".into());
         }
         let sealed = Sealer::new(&keyring.secrets_key).seal(&codec::encode(&key), value.as_bytes());
         Ok(Command::Project { project: key.project, change: ProjectChange::SecretSet { name: key.name, sealed } })

@@ -1,9 +1,9 @@
 //! Manages this node's tasks. Gets the node's orders (the list of tasks that it must run), and reports the tasks' state to the cluster.
 //!
 //! A Raft member reads its orders from its own copy of the state; any other node gets them in the answer to a report. When the daemon
-//! starts, its copy of the state may be old. So the daemon first asks a leader, whose answer contains a log index. The daemon uses its copy
-//! only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with the supervisor's
-//! data. It keeps reporting any difference until the record is correct.
+//! starts, its copy of the state may be old. The daemon therefore first asks a leader, and gets a log index with the answer. The daemon
+//! uses its copy only once the copy has reached that index. After each input, the daemon compares the cluster's record of the tasks with
+//! the supervisor's data. It keeps reporting any difference until the record is correct.
 //!
 //! The latest orders from a leader are written to disk before they are carried out. If a daemon starts and finds no manager, it follows
 //! these stored orders after a while. Until then, running tasks keep running, but tasks that end are not started again.
@@ -22,19 +22,19 @@ use crate::{
     },
 };
 
-/// Minimum time between two reports that are sent because the state of a task has changed.
+/// Minimum time between two reports that are triggered by a change in a task's state.
 const NEWS_INTERVAL_MS: u64 = 100;
-/// A node that was removed, or that must end its tasks before it stops, waits at most this long for them.
+/// How long a node waits for its tasks to end if it was removed, or if it must end its tasks before it stops.
 const LEAVE_WITHIN_MS: u64 = 15_000;
 
 #[derive(Default)]
 pub(super) struct Tasks {
     pub(super) supervisor: TaskSupervisor,
-    /// The newest orders from a leader since the daemon started; `None` until the first ones arrive.
+    /// The newest orders that a leader has sent since the daemon started; `None` until the first ones arrive.
     answered: Option<Orders>,
     orders_are_old: bool,
-    /// `assigned` is the digest of the orders on disk, so that they are written only when they change. `remembered` holds the orders that
-    /// were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
+    /// `assigned` is the digest of the orders on disk. It is used to write the orders only when they change. `remembered` holds the orders
+    /// that were on disk at the start. They are kept until a leader answers, or until the node stops waiting for an answer.
     assigned: Option<u64>,
     remembered: Option<Orders>,
     stored_orders_at: u64,
@@ -84,7 +84,7 @@ impl Replica {
         self.tasks.stored_orders_at = self.tasks.stored_orders_at.max(until);
     }
 
-    /// The highest log index that this node has applied or has got orders for.
+    /// The highest log index that this node has applied, or has seen in its orders.
     pub(super) fn newest_index(&self) -> u64 {
         self.tasks.answered.as_ref().map_or(0, |orders| orders.index).max(self.applied)
     }
@@ -200,10 +200,10 @@ impl Replica {
         self.set_ingress(*orders.ingress);
     }
 
-    /// Keeps public ports open while a task waits for its image. A node without a task of a service forwards the service's public port to
-    /// other nodes. The leader removes that port from the node's table as soon as it places a task on the node, but the task's image may
-    /// take minutes to arrive. So a port that is already open keeps forwarding to the service's other tasks until the local task starts
-    /// (`free_ports_for`).
+    /// Keeps public ports open while a task waits for its image. If a node runs no task of a service, it forwards the service's public port
+    /// to other nodes. The leader removes that port from the node's table as soon as it places a task on the node, but the task's image may
+    /// take minutes to arrive. To bridge that gap, a port that is already open keeps forwarding to the service's other tasks until the
+    /// local task starts (`free_ports_for`).
     fn with_ports_of_awaited_images(&self, mut links: LinkTable) -> LinkTable {
         for port in self.tasks.links.iter().flat_map(|before| &before.published) {
             if self.tasks.supervisor.awaits_image(&port.target) && links.published.iter().all(|other| other.public != port.public) {
@@ -235,7 +235,8 @@ impl Replica {
         }
     }
 
-    /// Runs on the leader. Returns the command that records changes of the leader's own tasks, if the state does not contain them yet.
+    /// Runs on the leader. Returns the command that records changes in the leader's own tasks, if the state does not reflect these changes
+    /// yet.
     pub(super) fn own_news(&self) -> Option<Command> {
         if !self.leads_settled() || !self.tasks.supervisor.has_work() {
             return None;
@@ -251,7 +252,7 @@ impl Replica {
         self.tasks.reported.clone()
     }
 
-    /// When to send a report because the state of a task has changed. Always `None` on the leader.
+    /// When the next report about a change in a task's state is due. Always `None` on the leader.
     pub(super) fn news_due(&self) -> Option<u64> {
         if !self.tasks.supervisor.has_found_tasks() || self.consensus.as_ref().is_some_and(|c| c.is_leader()) {
             return None;

@@ -2,8 +2,8 @@
 //!
 //! Every node sends its wall-clock time with its Raft messages or reports. The cluster's time follows the leader's monotonic clock, so one
 //! wrong wall clock has no effect. If most voters' clocks show a later time, for example because all machines were off for a week, the
-//! cluster's time jumps to it at once. If they show an earlier time for a while, a log entry sets the cluster's time back. Setting the time
-//! back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
+//! cluster's time jumps to it at once. If they keep showing an earlier time for a while, a log entry sets the cluster's time back. Setting
+//! the time back is delayed, because a machine whose clock has no battery shows an old time until it reaches a time server.
 
 use super::Replica;
 use crate::{
@@ -51,8 +51,8 @@ impl Replica {
         }
     }
 
-    /// Handles another node's clock readings. Only the leader sends the cluster's time, because a node that has just started does not know
-    /// it.
+    /// Handles another node's clock readings. Only the leader sends the cluster's time, because any other node may have just started and
+    /// not know it yet.
     pub(super) fn hear_clocks(&mut self, node: NodeId, shown: Clocks) {
         if shown.wall_ms > 0 && self.state.nodes.contains_key(&node) {
             self.others.heard.retain(|node, _| self.state.nodes.contains_key(node));
@@ -99,11 +99,11 @@ impl Replica {
             return None;
         }
         let ahead = rough(self.clock.reading(now) - agreed);
-        self.log(Level::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks: it is set back"));
+        self.log(Level::Warn, format!("the cluster's time is {ahead} ahead of most managers' clocks, so it is being set back"));
         Some(Command::ClockSetBack(agreed))
     }
 
-    /// Nodes with a wrong clock, and by how much it is wrong, as far as this leader knows.
+    /// The nodes with a wrong clock, and how far off each clock is, as far as this leader knows.
     pub(super) fn wrong_clocks(&self) -> Vec<WrongClock> {
         if self.leading.is_none() {
             return Vec::new();
@@ -128,7 +128,8 @@ impl Replica {
     }
 }
 
-/// Picks the `most` clocks that are closest together. Returns their median if they show about the same time.
+/// Picks the group of clocks that are closest together, where `most` is the size of the group. Returns the group's median if its clocks
+/// show about the same time.
 fn agreement(mut clocks: Vec<u64>, most: usize) -> Option<u64> {
     clocks.sort_unstable();
     let spread = |window: &&[u64]| window[most - 1] - window[0];

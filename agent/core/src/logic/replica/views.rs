@@ -76,14 +76,14 @@ impl Replica {
         self.state.projects().filter_map(view).collect()
     }
 
-    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks cannot be placed. Both come from one
-    /// run of the plan for services, because this run is expensive, and a waiting client reads the status after each change.
+    /// The result of `facts`, plus the parts that need the leader's plan: the problems, and why tasks cannot be placed. The services are
+    /// planned only once for both parts, because planning is expensive and a waiting client reads the status after each change.
     fn status(&self) -> StatusView {
         let mut status = self.facts();
         let unplaced = self.with_plan_input(plan::unplaced).unwrap_or_default();
         status.problems = self.problems(&unplaced).into_iter().map(|problem| problem.text).collect();
         status.problems.extend(self.notices_fail());
-        // A slow disk is a problem once it prevents elections.
+        // A slow disk is only a note while there is a leader. Without a leader it is a problem, because it may be preventing the election.
         let slow = self.slow_disks();
         if status.leader.is_some() {
             status.notes.extend(slow)
@@ -99,7 +99,7 @@ impl Replica {
         status
     }
 
-    /// All problems that this node knows. `unplaced`: the result of `plan::unplaced`.
+    /// All problems known to this node. `unplaced`: the result of `plan::unplaced`.
     pub(super) fn problems(&self, unplaced: &Unplaced) -> Vec<Problem> {
         let leaderless = || self.leaderless().map(|text| Problem::new("leader", text)).into_iter().collect();
         let mut problems = self.with_plan_input(|input| plan::problems(input, unplaced)).unwrap_or_else(leaderless);
@@ -112,7 +112,7 @@ impl Replica {
         problems
     }
 
-    /// The status without `problems`, `notes` and `unplaced`, which can be built without running the plan.
+    /// The part of the status that can be built without running the plan: everything except `problems`, `notes` and `unplaced`.
     fn facts(&self) -> StatusView {
         let group = self.consensus.as_ref().map(|c| c.membership()).unwrap_or_default();
         let events = &self.state.events;

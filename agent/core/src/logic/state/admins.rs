@@ -96,8 +96,8 @@ impl State {
             return Outcome::refused("invalid", format!("`{name}` is the last administrator"));
         }
         if admins.revoked.len() >= ADMINS_REVOKED_KEPT {
-            // While unlisted certificates are accepted, no revocation may be dropped, because the revoked certificate would be accepted
-            // again.
+            // As long as unlisted certificates are accepted, revocations must not be dropped. Otherwise a revoked certificate would be
+            // accepted again.
             if unlisted {
                 return Outcome::refused("limit", "too many were revoked; `disco ca rotate` ends all certificates at once".into());
             }

@@ -10,8 +10,8 @@ use crate::model::{
 use std::collections::{BTreeMap, BTreeSet};
 
 impl State {
-    /// Why no task of the service's newest version may start yet. The service stops waiting for good once all copies of this version have
-    /// been up. From then on, tasks that are restarted, or that move to another node, start at once.
+    /// Why no task of the service's newest version may start yet. Once all copies of this version have been up, the service never waits
+    /// again for this version. From then on, tasks that are restarted, or that move to another node, start at once.
     pub fn waits_for_others(&self, service: &ServiceRecord) -> Option<String> {
         if service.roll == Rollout::Done {
             return None;
@@ -26,8 +26,8 @@ impl State {
         })
     }
 
-    /// Whether the service has reached the milestone. Only tasks of the newest version are considered, because after an update, the older
-    /// tasks may lack what the waiting service needs.
+    /// Whether the service has reached the milestone. Only tasks of the newest version are considered, because tasks from before an update
+    /// may lack what the waiting service needs.
     fn has_reached(&self, name: &str, milestone: Milestone) -> bool {
         let Some(service) = self.services.get(name) else { return false };
         // An external service is only an address outside the cluster. Its state is unknown, so do not wait for it.

@@ -49,8 +49,8 @@ impl Outcome {
 }
 
 impl State {
-    /// Applies the entry at `index`, which a leader of `term` wrote. Returns the index at which the command took effect: for a retry, this
-    /// is the index of the first try.
+    /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index at which the command took effect: for a
+    /// retry, this is the index of the first try.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
@@ -66,7 +66,8 @@ impl State {
             return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
-        // A script's command carries the term in which the script ran (the fence), so that the script of an earlier leader changes nothing.
+        // A script's command carries the term in which the script ran (the fence), so that an earlier leader's script cannot change
+        // anything.
         let outcome = match proposal.fence {
             Some(fence) if fence != term => Outcome::refused("stale", format!("the script ran in term {fence}, this is term {term}")),
             _ => self.carry_out(index, proposal.command),
@@ -329,7 +330,7 @@ impl State {
                 self.node_state(id, NodeState::Draining, &format!("its tasks move to other nodes{stays}"))
             }
             (NodeState::Draining, false) => self.node_state(id, NodeState::Ready, "takes tasks again"),
-            // The change takes effect when the absent node returns.
+            // If the node is absent, the change takes effect when it returns.
             _ => Outcome::Done,
         }
     }

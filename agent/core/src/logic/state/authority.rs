@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// The CA certificates that Disco creates are about 350 bytes long.
+/// A generous limit: the CA certificates that Disco creates are only about 350 bytes long.
 const CA_BYTES_MAX: usize = 4096;
 
 impl State {

@@ -32,7 +32,8 @@ impl State {
     }
 
     /// This volume and the volumes that are copied together with it, in the order of copying. These are the project's volumes whose
-    /// services are connected by links in any direction. Volumes that are copied less often than this volume are left out.
+    /// services are connected to this volume's services by links, in either direction. Volumes that are copied less often than this volume
+    /// are left out.
     pub(super) fn copied_with(&self, name: &str) -> Vec<(String, VolumeRecord)> {
         let project = Project::of(name);
         let own = || self.services.values().filter(|service| project.owns(&service.name));

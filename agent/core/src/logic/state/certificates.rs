@@ -1,6 +1,6 @@
-//! Stores TLS certificates and the orders for them. The state itself refuses an order if the name already has one, or if the order comes
-//! too early. So neither a faulty plan nor a former leader can exceed the rate limits of a certificate authority. Exceeding them would
-//! leave a name without a certificate for a week.
+//! Stores TLS certificates and the orders for them. The state itself refuses an order if another one is in progress for the name, or if the
+//! order comes too early. This ensures that neither a faulty plan nor a former leader can exceed the rate limits of a certificate
+//! authority. Exceeding them would leave a name without a certificate for a week.
 
 use super::{SetBack, State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -18,7 +18,7 @@ use crate::model::{
 use std::collections::BTreeSet;
 
 impl State {
-    /// The host names at which services are public.
+    /// The host names of all public services.
     pub fn public_hosts(&self) -> BTreeSet<&str> {
         self.services.values().flat_map(|service| service.spec().public_hosts()).collect()
     }
@@ -150,8 +150,8 @@ impl State {
         if !record.may_issue(&authority, at_ms) {
             return stale("too many certificates were issued for this name lately");
         }
-        // The rate limit needs only the newest records of each authority, so drop older records. The list stays short, because a further
-        // authority appears only if the user changes the option `certificates`.
+        // The rate limit needs only the newest records of each authority, so drop older records. The list stays short, because another
+        // authority is added to it only if the user changes the option `certificates`.
         let of_authority = |one: &Finalized| one.authority == authority;
         if record.finalized.iter().filter(|one| of_authority(one)).count() >= CERTIFICATES_PER_NAME_MAX
             && let Some(oldest) = record.finalized.iter().position(of_authority)
@@ -218,7 +218,7 @@ impl CertificateRecord {
     }
 
     /// Whether to keep the record although its name is no longer public. It is kept while the certificate is valid, or while a limit on new
-    /// orders applies. So a service that was removed and comes back needs no new certificate.
+    /// orders applies. This way, a service that is removed and later declared again needs no new certificate.
     pub fn is_worth_keeping(&self, now_ms: u64) -> bool {
         self.issued.as_ref().is_some_and(|issued| issued.until_ms > now_ms)
             || self.problem.as_ref().is_some_and(|problem| problem.not_before_ms > now_ms)
@@ -232,8 +232,8 @@ impl CertificateRecord {
 
     /// Whether the authority may be asked for a certificate at this time.
     pub fn may_issue(&self, authority: &str, now_ms: u64) -> bool {
-        // Some authorities issue certificates for a few hours only, and allow more orders. So the rate limit never looks further back than
-        // the lifetime of the certificate.
+        // Some authorities issue certificates that are valid for only a few hours, and allow more orders in return. The rate limit
+        // therefore never looks further back than the lifetime of the certificate.
         let life_ms = self.issued.as_ref().map_or(u64::MAX, |issued| issued.until_ms.saturating_sub(issued.from_ms));
         let counted_ms = life_ms.min(CERTIFICATES_COUNTED_MS);
         let counts = |one: &&Finalized| one.authority == authority && one.at_ms + counted_ms > now_ms;

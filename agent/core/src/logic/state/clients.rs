@@ -1,7 +1,8 @@
 //! Remembers the last answers to each client, so that a repeated request is not applied twice.
 //!
 //! The state forgets a client only if there is little room for new clients, and only if the client's requests are too old to be repeated.
-//! The leader measures their age with its own monotonic clock. If the list is full and no client can be forgotten, new clients must wait.
+//! The leader measures the age of requests with its own monotonic clock. If the list is full and no client can be forgotten, new clients
+//! must wait.
 
 use super::apply::Outcome;
 use crate::model::{
@@ -127,7 +128,7 @@ impl Clients {
     }
 
     /// Stores the answer to a request. `by_number` selects the behaviour from before command kind 6: if the list is full, a new client
-    /// replaces the client that has been silent for longest.
+    /// replaces the client that has been silent the longest.
     pub(super) fn remember(&mut self, id: RequestId, index: u64, outcome: &Outcome, by_number: bool) {
         let outcome = match outcome {
             Outcome::Done => Stored::Done,

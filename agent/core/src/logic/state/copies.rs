@@ -39,8 +39,8 @@ impl State {
         self.volumes.as_mut()?.repositories.get_mut(&number)
     }
 
-    /// Marks a copy as due for this volume and for the volumes of linked services. The leader then tells the volumes' nodes to make the
-    /// copies.
+    /// Records that this volume, and the volumes of linked services, are due to be copied. The leader then tells the volumes' nodes to make
+    /// the copies.
     pub(super) fn volume_copy(&mut self, name: &str, node: Option<NodeId>, is_planned: bool) -> Outcome {
         let short = bounded(name, NAME_BYTES_MAX);
         if name.starts_with('/') {
@@ -76,7 +76,7 @@ impl State {
         Outcome::Done
     }
 
-    /// For how long a repository accepts new copies. After that time a new repository takes over. The old repository is deleted once the
+    /// How long a repository accepts new copies. After that time a new repository takes over. The old repository is deleted once the
     /// new one has also accepted copies for this long.
     fn kept_ms(&self, volume: &str) -> u64 {
         self.backups_of(volume).map_or(COPIES_KEPT_MS, Backups::kept_ms)
@@ -92,7 +92,7 @@ impl State {
             .last()
     }
 
-    /// Whether the keeper has a repository for the next copy, or may get one.
+    /// Whether the keeper has a repository for the next copy, or the limit allows creating one.
     pub fn has_repository_for(&self, volume: &VolumeRecord, keeper: &Keeper) -> bool {
         self.open_repository(volume, keeper).is_some() || self.repositories().count() < REPOSITORIES_MAX
     }
@@ -121,7 +121,7 @@ impl State {
         self.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.node() != Some(volume.node))
     }
 
-    /// The repository of the newest attempt to copy the volume.
+    /// The repository that was used in the most recent attempt to copy the volume.
     pub fn last_tried(&self, volume: &VolumeRecord) -> Option<&Repository> {
         self.copies_elsewhere(volume).max_by_key(|copies| (copies.is_due, copies.changed_ms))
     }
@@ -152,7 +152,7 @@ impl State {
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
-        // If a new request arrived while this copy was being made, it needs newer data, so another copy is still due.
+        // A request that arrived while this copy was being made asks for newer data, so in that case another copy is still due.
         repository.is_due &= copy.at_ms < repository.changed_ms;
         repository.earlier.extend(repository.newest.as_ref().and_then(EarlierCopy::of));
         (repository.changed_ms, repository.newest, repository.failures) = (now, Some(copy), 0);
@@ -181,8 +181,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Prepares a new volume that is restored from this repository. It gets the copy that was made at `at_ms`, or by default the newest
-    /// copy.
+    /// Prepares a new volume that is restored from this repository. The volume is filled from the copy that was made at `at_ms`, or by
+    /// default the newest copy.
     pub(super) fn volume_from_copy(&mut self, name: String, node: NodeId, repository: u64, import: u64, at_ms: Option<u64>) -> Outcome {
         let Some(source) = self.repository(repository).filter(|source| !source.is_over) else {
             return Outcome::refused("not_found", format!("there are no copies with the number {repository}"));
@@ -259,7 +259,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The volumes that are on a lost node and have their newest copy on `node`.
+    /// The volumes on lost nodes whose newest copy is stored on `node`.
     pub(super) fn last_copies_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
         let newest = |volume: u64| {
             let copied = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
@@ -276,8 +276,8 @@ impl State {
     }
 }
 
-/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves the smallest gap relative to its age.
-/// The first and the last stay.
+/// Drops copies from the list until `max` are left. Each round drops the copy whose removal leaves the smallest gap, relative to the age of
+/// that gap. The first and last copies are always kept.
 fn thin_out(copies: &mut Vec<EarlierCopy>, max: usize, now: u64) {
     while copies.len() > max {
         let gap = |at: &usize| {

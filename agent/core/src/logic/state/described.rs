@@ -23,7 +23,7 @@ impl State {
         if !self.allows(KIND_OF_DESCRIPTIONS) {
             return Ok(None);
         }
-        // The leader calls this function for each report of a node. This check ensures that a node cannot put long texts into the log or
+        // The leader calls this function for each report from a node. This check ensures that a node cannot put long texts into the log or
         // the status.
         let is_long = |(key, value): (&String, &String)| join::is_invalid_text(key) || join::is_invalid_text(value);
         if join::is_invalid_name(name) || labels.len() > LABELS_MAX || labels.iter().any(is_long) {
@@ -56,7 +56,7 @@ impl State {
         }
     }
 
-    /// Renames a lost node so that a new node can take its name. The new node is probably its replacement.
+    /// Renames a lost node so that a new node can take its name. A new node with the same name is probably the lost node's replacement.
     pub(super) fn free_name_of_lost(&mut self, name: &str) {
         if !self.allows(KIND_OF_DESCRIPTIONS) {
             return;

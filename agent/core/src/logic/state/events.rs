@@ -24,7 +24,7 @@ impl State {
     }
 }
 
-/// The first `max` bytes of the text, or a few less, so that no character is cut in two.
+/// The first `max` bytes of the text, or slightly fewer, so that no character is cut in two.
 pub(in crate::logic) fn bounded(text: &str, max: usize) -> String {
     let mut end = text.len().min(max);
     while !text.is_char_boundary(end) {

@@ -1,5 +1,5 @@
-//! Manages given-up volumes, which are volumes that a user has removed or replaced. Their data stays on its node for a week, so that the
-//! user can restore them.
+//! Manages given-up volumes, which are volumes that a user has removed or replaced. The data of such a volume stays on its node for a week,
+//! so that the user can restore the volume.
 //!
 //! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
 //! an import is interrupted, its data is deleted like that of any given-up volume.
@@ -178,13 +178,13 @@ impl State {
         Outcome::Done
     }
 
-    /// Forgets the given-up volumes and the copies that were stored on a removed node, because their data is lost with the node.
+    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);
         let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., |_, volume| volume.record.node == node).collect();
-        // Their copies on other nodes stay: they are now all that is left of the data.
+        // Keep the copies of these volumes on other nodes: those copies are now all that is left of the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);

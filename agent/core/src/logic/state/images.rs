@@ -1,7 +1,7 @@
 //! Tracks the container images that users have pushed: which image each name refers to, and which nodes have the image's files.
 //!
-//! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. So if a user pushes a newer
-//! image under the same name, the managers keep the older one for as long as a service may need it.
+//! A service keeps the image that its name referred to at the last `disco apply` or `disco service update`. If a user pushes a newer image
+//! under the same name, the managers keep the older one for as long as a service may need it.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -81,7 +81,7 @@ impl State {
     }
 
     /// The images that every manager must have. These are the pushed images, and their earlier versions that services may still need. Files
-    /// from the folder of cluster.js are stored as images, too. They are included if a service or a kept version of the modules refers to
+    /// beside cluster.js are also stored as images. Those images are included if a service or a stored version of the modules refers to
     /// them.
     pub fn images_of_managers(&self) -> Vec<Image> {
         let is_pushed = |image: &Image| self.images.iter().any(|images| images.contains_key(&full_name(&image.name)));
@@ -103,8 +103,8 @@ impl State {
     }
 
     /// If a container writes to a folder that was uploaded together with cluster.js, that folder becomes a volume. The volume gets the
-    /// folder's content only once, when it is created. So once the volume exists, the service keeps the content that it was declared with,
-    /// and later changes to the folder do not count as changes to the service.
+    /// folder's content only once, when it is created. Once the volume exists, the service's spec therefore keeps referring to the original
+    /// content, and later changes to the folder do not count as changes to the service.
     pub fn keep_contents(&self, declaration: &mut Declaration) {
         for (name, spec) in &mut declaration.services {
             let known = self.services.get(name).and_then(|service| service.spec().container.as_deref());
@@ -123,8 +123,8 @@ impl State {
     }
 
     /// Returns the nodes other than `me` that should have the files of this image. These are the nodes that run a task with the image. For
-    /// a pushed image, the managers are included, too. The list begins with a different node for each `me`, so that nodes do not all ask
-    /// the same one first.
+    /// a pushed image, the managers are included, too. The list begins with a different node for each `me`, so that not all nodes ask the
+    /// same source first.
     pub fn nodes_with_image(&self, digest: Digest, is_pushed: bool, me: NodeId) -> Vec<&NodeRecord> {
         let has_it = |spec: &ServiceSpec| spec.container.as_ref().is_some_and(|container| container.digests().any(|one| one == digest));
         let runs_it = |node: &NodeRecord| {

@@ -28,8 +28,8 @@ impl State {
         }
         let of_service = |(service, public, port): (&str, &Public, u16)| {
             let logins = public.password.as_ref().map(|name| {
-                // If the password's secret is not set, use an empty list of logins. That refuses every visitor, instead of admitting
-                // everybody.
+                // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
+                // would admit everybody.
                 open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()))
             });
             let target = self.target(service);

@@ -16,7 +16,7 @@ pub(in crate::logic) const HOUR_MS: u64 = 3_600_000;
 const LAUNCHES_KEPT: usize = 64;
 
 impl State {
-    /// Machines that exist or are being launched, and that should stay.
+    /// Machines that exist or are being launched, and that are not marked for termination.
     pub fn machines(&self) -> impl Iterator<Item = &InstanceRecord> {
         self.instances.values().filter(|i| !i.ended() && i.desired != InstanceDesired::Terminated)
     }
@@ -100,8 +100,8 @@ impl State {
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
-        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Reset the time
-        // since which the node has been lost. Otherwise the plan might replace the instance instead of starting it.
+        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Restart the count
+        // of how long the node has been lost. Otherwise the plan might replace the instance instead of starting it.
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
@@ -197,8 +197,8 @@ impl State {
         }
     }
 
-    /// Forgets the oldest ended instance if there are too many. A node whose machine ended needs this record to leave the cluster, so the
-    /// record stays until the node is gone.
+    /// Forgets the oldest ended instance if there are too many. An instance is kept as long as its node is in the cluster, because the
+    /// node's removal depends on the instance's record.
     fn forget_ended(&mut self) {
         let ended = self.instances.values().filter(|i| i.ended() && i.node.is_none_or(|node| !self.nodes.contains_key(&node)));
         let (mut oldest, mut count) = (None, 0);

@@ -74,7 +74,8 @@ impl State {
         Outcome::TokenCreated { id }
     }
 
-    /// Replaces each token's hash with the public key derived from it. Does nothing while older builds may still have to read the state.
+    /// Replaces each token's hash with the public key derived from it. Does nothing as long as older builds might still need to read the
+    /// state.
     pub(super) fn keep_only_keys_of_tokens(&mut self) {
         if !self.allows(token::KIND_OF_KEYS) {
             return;
@@ -154,8 +155,8 @@ impl State {
         Outcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
-    /// Whether this credential would admit the node now, or the node was admitted already and may ask again. This is only a check. It does
-    /// not use up the credential, and `join` makes the final decision.
+    /// Returns true if this credential would admit the node now, or if the node was already admitted and may repeat its request. This is
+    /// only a check. It does not use up the credential, and `join` makes the final decision.
     pub fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
         let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
@@ -211,7 +212,7 @@ impl State {
         if let Some(instance) = self.instances.values_mut().find(|i| i.node == Some(id)) {
             instance.desired = InstanceDesired::Terminated;
         }
-        // The node stays in the cluster until it has left the Raft group, because the group may need its vote for its own removal.
+        // The node stays in the cluster until it has left the Raft group, because the group may need the node's vote to commit the removal.
         if node.member.is_some() {
             if !node.leaving {
                 node.leaving = true;
@@ -237,7 +238,8 @@ impl State {
 /// the node's own value is used.
 ///
 /// # Errors
-/// The node has a label that its token does not allow. This is refused because placement and the choice of managers trust labels.
+/// The node has a label that its token does not allow. Such a node is refused because task placement and the choice of managers rely on
+/// labels.
 pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
     let is_allowed =
         |(key, value): &(&String, &String)| token.get(*key).is_some_and(|allowed| allowed.as_ref().is_none_or(|allowed| allowed == *value));

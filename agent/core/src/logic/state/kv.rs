@@ -29,7 +29,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Writes a key. The caller has checked that the project exists and that there is room for the value.
+    /// Writes a key. The caller must have checked that the project exists and that there is room for the value.
     pub(super) fn kv_put(&mut self, project: &Project, index: u64, key: String, value: Vec<u8>) {
         self.kv_bytes = self.kv_bytes - self.kv_size(project, &key) + (key.len() + value.len()) as u64;
         self.keys_mut(project).expect("the caller has opened the project").insert(key, KvRecord { value, version: index });

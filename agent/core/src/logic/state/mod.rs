@@ -102,7 +102,7 @@ pub struct State {
     pub instances: BTreeMap<OperationId, InstanceRecord>,
     #[n(10)]
     pub next_ordinal: u32,
-    /// Time stamps of recent launches, used to enforce the hourly launch limit.
+    /// Time stamps of recent launches, for enforcing the hourly launch limit.
     #[n(11)]
     pub launches: VecDeque<u64>,
     #[n(12)]

@@ -27,7 +27,8 @@ impl State {
         spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"))
     }
 
-    /// Returns this volume, and all other volumes on its node that services use together with it. The list is sorted by name.
+    /// Returns this volume, and all other volumes on the same node that are tied to it because services use them together. The list is
+    /// sorted by name.
     pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
         let specs = || self.services.values().map(|service| service.spec());
         let names =
@@ -121,7 +122,7 @@ impl State {
         if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { Outcome::Done }
     }
 
-    /// Ends the move if its volumes or its new node have changed.
+    /// Cancels the move if the set of volumes has changed, the destination node is leaving, or the data there was deleted.
     pub(super) fn check_move(&mut self) {
         let Some(moving) = self.moving() else { return };
         let present = moving.parts.first().map(|first| self.used_with(&first.name, moving.from)).unwrap_or_default();
@@ -147,7 +148,7 @@ impl State {
     }
 
     /// Ends the move after a recovery. The move may have been completed or cancelled by log entries that only the lost managers had. Either
-    /// node may therefore have the newest data, so both keep theirs.
+    /// node may therefore have the newest data, so both nodes keep their data.
     pub(super) fn recover_move(&mut self) {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));

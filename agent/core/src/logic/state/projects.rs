@@ -1,14 +1,14 @@
 //! Where the state stores each project's script and keys.
 //!
 //! The script and the keys of the first project are fields of the state itself, because earlier releases had only one project and stored
-//! them there. So while there is only one project, the state has the same encoding as in those releases.
+//! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
 use crate::model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// The data of a project other than the first. Its services are stored together with all others, under their full names.
+/// The data of a project other than the first. Its services are stored together with those of all other projects, under their full names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ProjectRecord {
     #[n(0)]

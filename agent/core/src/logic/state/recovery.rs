@@ -5,13 +5,13 @@ use crate::model::ids::{MemberId, NodeId};
 
 /// A recovery adds this value to the counters of seats, tasks, volumes and CA versions. The lost managers may have assigned numbers that
 /// this node has never seen. Such a number may still be in use, for example by a seat on the disk of a surviving node, or by a process on a
-/// worker. The jump skips these numbers, because the lost managers cannot have assigned this many.
+/// worker. The jump is larger than the count of numbers that the lost managers can have assigned, so it skips all of them.
 const NUMBERS_JUMP: u64 = 1 << 20;
 
 impl State {
     /// Makes `me` the only voter, with a new seat, and removes the lost managers for good. The other nodes stay in the cluster and get new
-    /// seats later. Lost managers that have volumes also stay, until an administrator removes the volumes or repairs the machine. Returns
-    /// the new seat.
+    /// seats later. As an exception, a lost manager that has volumes stays in the cluster until an administrator removes the volumes or
+    /// repairs the machine. Returns the new seat.
     pub fn recover(&mut self, me: NodeId, lost: &[NodeId], from_index: u64) -> MemberId {
         self.epoch += 1;
         let member = MemberId(self.next_member + NUMBERS_JUMP);
@@ -21,7 +21,8 @@ impl State {
         if self.allows(7) {
             let volumes = self.volumes.get_or_insert_default();
             volumes.last += NUMBERS_JUMP;
-            // A lost log entry may have restored a given-up (removed) volume. So restart the retention time of all such volumes.
+            // A log entry that only the lost managers had may have restored a given-up (removed) volume. To be safe, restart the retention
+            // period of all given-up volumes.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
         }

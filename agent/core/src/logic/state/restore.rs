@@ -1,7 +1,8 @@
 //! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`, `disco restore`).
 //!
-//! The new cluster keeps its own id, CA, node and machine. So neither cluster recognizes the nodes and machines of the other. The new
-//! cluster takes over the user data of the old cluster: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new cluster recognizes the other's nodes
+//! and machines. The new cluster takes over the user data of the old cluster: services, scripts, keys, secrets, certificates, and the
+//! records of volumes.
 
 use super::State;
 use crate::{
@@ -36,14 +37,14 @@ pub struct ClusterBackup {
     /// When the backup was made, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
-    /// `Keyring::secrets_key`: it decrypts the secrets, and the passwords of the volumes' copies are derived from it.
+    /// The value of `Keyring::secrets_key`. It decrypts the secrets. The passwords for the volumes' copies are also derived from it.
     #[n(2)]
     pub secrets_key: SecretValue,
     #[n(3)]
     pub state: State,
 }
 
-/// The backup from which a cluster was made.
+/// The backup from which a cluster was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Origin {
     #[n(0)]
@@ -94,8 +95,8 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
-    /// Removes the initial files from the mounts of volumes that exist already. Such a volume does not need the files again. The files are
-    /// not in the backup, so tasks that still referred to them would wait for ever.
+    /// For each volume that already exists, removes the reference to its initial files from the mounts. Such a volume does not need the
+    /// files again. The files are not in the backup, so tasks that still referred to them would wait for ever.
     fn forget_first_contents(&mut self) {
         let mut changed = BTreeSet::new();
         for service in self.services.values_mut() {
@@ -176,8 +177,8 @@ impl State {
         others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
     }
 
-    /// Keeps each volume assigned to its old node, although that node is not in this cluster. So the volume's services wait until the data
-    /// is restored, and never start with an empty volume.
+    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until
+    /// the data is restored, so they never start with an empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         (volumes.given_up, volumes.zones, volumes.moving) = Default::default();

@@ -1,8 +1,8 @@
 //! For each service with a schedule, records when the next run is due, and how the newest runs ended.
 //!
 //! The state stores the time of the next run. So if one or more scheduled times pass while there is no leader, exactly one run starts once
-//! there is a leader again. The leader computes each time and writes it to the log. Members must not compute it themselves, because two
-//! releases may interpret a schedule differently.
+//! there is a leader again. The leader computes the time of each run and writes it to the log. Members must not compute these times
+//! themselves, because two releases may interpret a schedule differently.
 
 use super::{SetBack, State, apply::Outcome, services::no_service};
 use crate::model::{
@@ -15,8 +15,8 @@ use crate::model::{
 };
 
 impl State {
-    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses any time except the stored
-    /// next time, so that no run starts twice.
+    /// Handles the run that is due at `due_ms`: starts it on `node`, or skips it if `node` is `None`. Refuses the command unless `due_ms`
+    /// is the stored time of the next run, so that no run starts twice.
     pub(super) fn service_due(&mut self, name: &str, due_ms: Option<u64>, next_ms: u64, node: Option<NodeId>) -> Outcome {
         let Some(service) = self.services.get(name) else { return no_service(name) };
         let known = service.runs.as_ref().and_then(|runs| runs.next_ms);
@@ -98,8 +98,8 @@ impl ServiceRecord {
 }
 
 impl SetBack {
-    /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock. It may be far in the
-    /// future, and all runs until then would be lost.
+    /// Clears the time of the next run, so that the leader computes it again. The stored time came from a wrong clock and may be far in the
+    /// future. Keeping it would skip all runs until then.
     pub(super) fn correct_runs(self, runs: &mut Runs) {
         runs.next_ms = None;
         runs.newest.iter_mut().filter_map(|run| run.ended.as_mut()).for_each(|end| self.correct(&mut end.at_ms));

@@ -31,8 +31,8 @@ impl State {
         }
         let pushed_ms = self.stamp_ms;
         let Some(script) = self.script_mut(project) else { return no_project(project) };
-        // If the modules equal the newest version, they replace it, so that a rollback still goes back to different modules. They are
-        // applied again all the same, which undoes changes that users made by hand.
+        // If the modules are identical to the newest version, replace that version instead of adding one, so that a rollback still leads to
+        // different modules. The modules are nevertheless applied again, which undoes changes that users made by hand.
         let is_same = script.sets.back().is_some_and(|set| set.files == files && set.version == script.version);
         if is_same {
             script.sets.pop_back();
@@ -52,7 +52,7 @@ impl State {
 
     /// Makes the script's `leader()` hook run once for the newly activated modules, even if the leader stays the same.
     fn call_leader_again(&mut self, project: &Project) {
-        // Earlier releases (before kind 7) call it only after an election.
+        // Earlier releases (before kind 7) call the hook only after an election.
         let calls_again = self.allows(7);
         if let Some(script) = self.script_mut(project).filter(|_| calls_again) {
             script.led_term = 0;
@@ -106,7 +106,7 @@ impl State {
             self.service_remove(&name);
         }
         for (name, mut spec) in declaration.services {
-            // A declaration replaces the number of copies that a user set by hand.
+            // A declaration overrides any number of copies that a user has set by hand.
             if let Some(service) = self.services.get_mut(&name) {
                 service.replicas_by_hand = None;
                 if !new_modules {

@@ -22,8 +22,8 @@ pub struct SecretRecord {
 const SEAL_BYTES: usize = 64;
 
 impl State {
-    /// Sets a secret, and replaces the tasks of the services that use it. Setting the same value again changes nothing, because it encrypts
-    /// to the same bytes.
+    /// Sets a secret, and replaces the tasks of the services that use it. Setting the same value again changes nothing, because equal
+    /// values encrypt to the same bytes.
     pub(super) fn secret_set(&mut self, project: &Project, name: String, sealed: Vec<u8>) -> Outcome {
         let key = SecretName { project: project.clone(), name };
         if !is_secret_name(&key.name) && !key.is_backup_key() {
@@ -99,7 +99,7 @@ impl State {
         keys.into_iter().find(|key| self.secrets.as_ref().is_none_or(|secrets| !secrets.contains_key(key))).map(|key| key.missing())
     }
 
-    /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images and those in `images`.
+    /// The secrets that these tasks need, plus the registry logins for pulling the tasks' images and the images in `images`.
     pub fn secrets_for(&self, tasks: &[TaskOrder], images: &[NextImage]) -> impl Iterator<Item = (&SecretName, &SecretRecord)> {
         let secrets = self.secrets.as_ref();
         let of = move |task: &TaskOrder| {

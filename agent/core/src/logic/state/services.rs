@@ -1,7 +1,7 @@
 //! Services: their declarations by version, and how the roll-out of the newest version ended.
 //!
-//! A new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number of
-//! copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
+//! Normally, a new version means that the tasks of older versions are replaced. A change that does not affect a running process (the number
+//! of copies, the restart policy) also creates a version, but the existing tasks move to that version without a restart.
 
 use super::{State, apply::Outcome, events::bounded, projects::no_project};
 use crate::model::{
@@ -74,8 +74,8 @@ impl State {
                 self.event("service.updated", &name, &format!("version {version}"));
             }
             None => {
-                // Tasks of a removed service with this name may still be running. Start above their version numbers, so that they are not
-                // mistaken for tasks of the new spec.
+                // Tasks of a removed service with this name may still be running. Choose a version number above theirs, so that those tasks
+                // are not mistaken for tasks of the new spec.
                 let former = self.tasks_of(&name).map(|task| task.version).max().filter(|_| self.allows(7));
                 let version = former.unwrap_or(0) + 1;
                 let record = ServiceRecord {

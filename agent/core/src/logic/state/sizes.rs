@@ -32,8 +32,8 @@ impl State {
             }
         }
         for name in &services {
-            // If the update waits or stops, the plan starts the last completed version. Record the current version as the last completed
-            // version, so that the plan does not start an older image.
+            // If the update has to wait or is stopped, the plan starts tasks of the last completed version. Mark the current version as
+            // completed, so that these tasks do not get an older image.
             if let Some(service) = self.services.get_mut(name).filter(|service| service.roll == Rollout::Done) {
                 service.last_completed = Some(service.version);
             }

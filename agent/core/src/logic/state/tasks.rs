@@ -25,8 +25,8 @@ impl State {
         self.tasks.values().filter(|t| t.node == node).map(order).collect()
     }
 
-    /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. The task does not drain if no other task of
-    /// the service accepts connections, because its successor may be waiting for its resources.
+    /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. A task drains only if another task of the
+    /// service accepts connections. Otherwise its successor may be waiting for the resources that it holds.
     fn drains(&self, task: &TaskRecord) -> bool {
         let is_public = || self.services.get(&task.service).is_some_and(|service| service.spec().public.is_some());
         let node = |task: &TaskRecord| self.nodes.get(&task.node).map(|node| node.state);
@@ -72,8 +72,8 @@ impl State {
         seen.iter().map(|seen| self.as_kept(seen.clone())).filter(is_new).collect()
     }
 
-    /// Trims a node's task report to the part that the state stores. Only what the service needs is kept, because a node could send any
-    /// amount of data.
+    /// Trims a node's task report to the part that the state stores. A node could send any amount of data, so only what the service needs
+    /// is kept.
     fn as_kept(&self, mut seen: TaskSeen) -> TaskSeen {
         let task = self.tasks.get(&seen.number);
         let spec = task.and_then(|task| self.services.get(&task.service)?.specs.get(&task.version));
@@ -88,7 +88,7 @@ impl State {
         let Some(service) = self.services.get(&name) else {
             return Outcome::refused("not_found", format!("no service `{name}`"));
         };
-        // While an update is stopped or waits for another service, missing copies run the version from before the update.
+        // While an update is stopped or is waiting for another service, missing copies are started with the version from before the update.
         let rests = matches!(service.roll, Rollout::Stopped(_)) || self.waits_for_others(service).is_some();
         let kept = rests && service.specs.contains_key(&version);
         if version != service.version && !kept {

@@ -11,8 +11,8 @@ pub struct SetBack {
 }
 
 impl SetBack {
-    /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was wrong, so it moves back by as much as the
-    /// cluster's time. As a result, no record seems older than it did before.
+    /// Corrects one time stamp. A stamp later than `to` was made while the cluster's time was wrong, so it is moved back by the same amount
+    /// as the cluster's time. As a result, no record seems older than it did before.
     pub fn correct(self, stamp_ms: &mut u64) {
         if *stamp_ms > self.to {
             *stamp_ms = stamp_ms.saturating_sub(self.from - self.to);
@@ -94,7 +94,7 @@ impl State {
     }
 }
 
-/// A duration as text, rounded down to its largest unit: `300 d`.
+/// Formats a duration in the largest unit that fits, rounded down: `300 d`.
 pub fn rough(ms: u64) -> String {
     let seconds = ms / 1000;
     match seconds {

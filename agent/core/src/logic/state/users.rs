@@ -1,6 +1,6 @@
 //! Assigns the Unix user ids (numbers) that services run as, on nodes that can start programs as other users.
 //!
-//! All nodes use the same number for a service, so that its files keep their owner when they are moved to another machine. A
+//! All nodes use the same number for a service, so that the service's files keep their owner when they are moved to another machine. A
 //! removed service keeps its number for a while, so that the service still owns its files if it is declared again.
 
 use super::State;

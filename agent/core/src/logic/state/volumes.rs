@@ -2,8 +2,8 @@
 //! the volumes.
 //!
 //! A volume is created when the first task that needs it is placed, and it stays on that node. The state itself refuses to remove a node
-//! that has volumes, or to end its machine. So no plan, script or older leader can lose data by mistake. A user gives up a volume with
-//! `VolumeChange::Remove`.
+//! that has volumes, or to end its machine. This ensures that no plan, script or older leader can lose data by mistake. A user gives up a
+//! volume with `VolumeChange::Remove`.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -38,8 +38,8 @@ pub struct Volumes {
     #[n(4)]
     #[cbor(default)]
     pub zones: BTreeMap<NodeId, String>,
-    /// The move in progress. There is only one at a time, because a second move could delay the first one, and so prolong the downtime of
-    /// its services.
+    /// The move in progress. Only one move runs at a time, because a second one could slow it down and prolong the downtime of the affected
+    /// services.
     #[n(5)]
     pub moving: Option<Box<Move>>,
 }
@@ -58,7 +58,7 @@ impl State {
         self.volumes().filter(move |(_, volume)| volume.node == node).map(|(name, _)| name)
     }
 
-    /// The services that use the volume, either in their newest version or in an older one that still has tasks.
+    /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
         let still_uses =
@@ -72,7 +72,7 @@ impl State {
     }
 
     /// Returns the reason why this node and its machine must not be removed, or `None` if the node holds no needed data. Needed data is a
-    /// volume, an old volume that was replaced by a copy, or the newest copy of a volume whose own node is lost.
+    /// volume, an old volume that was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
         let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
@@ -97,7 +97,8 @@ impl State {
         if users.is_empty() { format!("{name} (not used)") } else { format!("{name} (used by {})", users.join(", ")) }
     }
 
-    /// Refuses to remove a node, or to end its machine, as long as it has volumes. `disco destroy` is an exception: it gives up all data.
+    /// Refuses to remove a node, or to end its machine, as long as the node has volumes. `disco destroy` is an exception: it gives up all
+    /// data.
     pub(super) fn check_data(&self, node: NodeId) -> Result<(), Outcome> {
         match self.keeps_data(node).filter(|_| !self.destroying) {
             Some(why) => Err(Outcome::refused("has_volumes", format!("{why}; `disco volume rm` gives up a volume and its data"))),

@@ -15,7 +15,7 @@ pub struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Both the day of the month and the day of the week are restricted. Then a day needs to match only one of them.
+    /// True if both the day of the month and the day of the week are restricted. A day then needs to match only one of the two.
     is_either: bool,
     is_hourly: bool,
 }
@@ -48,7 +48,7 @@ impl Cron {
         self.is_hourly
     }
 
-    /// Whether the expression matches this minute. `minute`: minutes since 1970, as the local clock shows it.
+    /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local time.
     pub fn matches(&self, minute: i64) -> bool {
         let in_day = minute.rem_euclid(MINUTES_A_DAY);
         has(self.minutes, in_day % MINUTES_AN_HOUR)
@@ -56,7 +56,7 @@ impl Cron {
             && self.is_on(minute.div_euclid(MINUTES_A_DAY))
     }
 
-    /// Whether the expression can match any minute on this day. `day`: days since 1970.
+    /// Whether the expression can match any minute on this day. `day` counts the days since 1970.
     pub fn is_on(&self, day: i64) -> bool {
         let (_, month, day_of_month) = civil(day);
         // 1970-01-01 was a Thursday.

@@ -1,8 +1,8 @@
 //! When a service with a schedule runs: the times of a cron expression, in a time zone.
 //!
-//! Daylight saving time changes do not lose or repeat a run. If the clock is set forward past a scheduled time, the run begins when the
-//! clock changes. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*` means "each hour" and not a
-//! time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
+//! No run is lost or repeated when daylight saving time begins or ends. If the clock is set forward past a scheduled time, the run begins
+//! when the clock changes. If a time of day occurs twice, the run begins at the first occurrence. A schedule whose hour is `*` means "each
+//! hour" and not a time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
 
 mod cron;
 mod zone;
@@ -16,12 +16,12 @@ use minicbor::{Decode, Encode};
 
 const MINUTE_MS: u64 = 60_000;
 const MINUTES_A_DAY: i64 = 1_440;
-/// February 29th may be missing for eight years, as from 2096 to 2104.
+/// The search covers nine years, because two leap days can be eight years apart, as in 2096 and 2104.
 const DAYS_SEARCHED: i64 = 9 * 366;
 /// Summer time never changes a clock by more than this.
 const CHANGE_MINUTES_MAX: i64 = 180;
 
-/// As cluster.js declares it.
+/// A schedule as declared in cluster.js.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Schedule {
     /// Five fields, like `0 3 * * *`.
@@ -55,7 +55,7 @@ impl fmt::Display for Schedule {
 
 impl Schedule {
     /// # Errors
-    /// Which part of the schedule is wrong, as text for the user.
+    /// Returns a message for the user that says which part of the schedule is wrong.
     pub fn check(&self) -> Result<(), String> {
         let times = self.times()?;
         match times.after(0) {
@@ -64,7 +64,7 @@ impl Schedule {
         }
     }
 
-    /// The first scheduled time after `after_ms`. `None`: the schedule is invalid, which `check` refuses.
+    /// The first scheduled time after `after_ms`. Returns `None` for an invalid schedule, that is, one that `check` refuses.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         self.times().ok()?.after(after_ms)
     }
@@ -96,7 +96,7 @@ impl Times {
         None
     }
 
-    /// `minute`: since 1970, in UTC.
+    /// Whether a run is due at `minute`, which counts the minutes since 1970 in UTC.
     fn is_due(&self, minute: i64) -> bool {
         let (ahead, before) = (self.zone.minutes_ahead(minute), self.zone.minutes_ahead(minute - 1));
         let matches = |local| self.cron.matches(local);
@@ -108,7 +108,7 @@ impl Times {
     }
 }
 
-/// How many ended runs of a service are kept, with their tasks and logs.
+/// How many finished runs of a service are kept, with their tasks and logs.
 pub const RUNS_KEPT: usize = 5;
 /// How many runs of a service may be in progress at once if `overlap` is set.
 pub const RUNS_AT_ONCE_MAX: usize = 10;
@@ -210,7 +210,7 @@ mod tests {
 
     /// 2026-03-28 00:00 UTC, one day before the clocks of Berlin are set forward.
     const SPRING: u64 = 1_774_656_000_000;
-    /// 2026-10-24 00:00 UTC, one day before they are set back.
+    /// 2026-10-24 00:00 UTC, one day before the clocks of Berlin are set back.
     const AUTUMN: u64 = 1_792_800_000_000;
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
 

@@ -23,7 +23,7 @@ struct Summer {
 /// `M3.5.0/2`: at 02:00 on the last Sunday in March.
 struct Change {
     month: i64,
-    /// 5: the last one.
+    /// The week of the month. 5 means the last week.
     week: i64,
     weekday: i64,
     minute: i64,
@@ -38,7 +38,7 @@ impl Zone {
         read(rule).ok_or_else(|| format!("`{rule}` is not a valid time zone rule"))
     }
 
-    /// `minute`: since 1970, in UTC.
+    /// How many minutes local time is ahead of UTC at `minute`, which counts the minutes since 1970 in UTC.
     pub fn minutes_ahead(&self, minute: i64) -> i64 {
         let Some(summer) = &self.summer else { return self.ahead };
         let (year, ..) = civil((minute + self.ahead).div_euclid(MINUTES_A_DAY));
@@ -48,7 +48,7 @@ impl Zone {
         if is_summer { summer.ahead } else { self.ahead }
     }
 
-    /// Whether this local time occurs for the second time, because the clocks were set back.
+    /// Whether the local time at `minute` (UTC) has already occurred once, because the clocks were set back.
     pub fn came_before(&self, minute: i64) -> bool {
         let Some(summer) = &self.summer else { return false };
         let change = (summer.ahead - self.ahead).abs();
@@ -57,7 +57,7 @@ impl Zone {
 }
 
 impl Change {
-    /// The minute since 1970, as the clock shows it before the change.
+    /// When the change happens in this year, in minutes since 1970. The result is in the local time that applies before the change.
     fn minute_in(&self, year: i64) -> i64 {
         let first = day_of(year, self.month, 1);
         let first_match = (self.weekday - (first + 4)).rem_euclid(7);
@@ -91,7 +91,7 @@ fn name(text: &str) -> Option<&str> {
     (end > 0).then(|| &text[end..])
 }
 
-/// Reads a time like `-3:30` in minutes, and returns the rest of the text.
+/// Parses a time like `-3:30`. Returns the time in minutes, and the rest of the text.
 fn time(text: &str) -> Option<(i64, &str)> {
     let end = text.find(|c: char| !c.is_ascii_digit() && !matches!(c, '-' | '+' | ':')).unwrap_or(text.len());
     let (time, rest) = text.split_at(end);

@@ -17,7 +17,7 @@ use proto::v1::{self, forward_reply::Reply, forward_request::Request as Wire, wr
 use std::time::{Duration, Instant};
 use tonic::{Request, Status};
 
-/// How long to wait until this node has applied the log entry that adds the key. After this time, the certificate is returned anyway.
+/// How long to wait for this node to apply the log entry that adds the key. After this time, the certificate is returned anyway.
 const APPLIED_WITHIN: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -31,8 +31,8 @@ impl Api {
         let asked = request.into_inner();
         let key = self.trust.check_admin_request(&asked.csr).map_err(signing_error)?;
         let deploys = asked.deploy.as_deref().map(projects::named).transpose()?;
-        // Right after startup, this node does not know yet whether the cluster keeps a list of administrators. If the node signed now, it
-        // would not add the key to the list, so every node might reject the certificate.
+        // Right after startup, this node does not know yet whether the cluster keeps a list of administrators. If the node signed the
+        // certificate now, it would not add the key to the list, and all nodes might then reject the certificate.
         if !self.authorizer.has_learned() {
             return Err(refuse("unavailable", "this node has only just started: it does not know the administrators yet"));
         }

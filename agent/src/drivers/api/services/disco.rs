@@ -1,5 +1,5 @@
 //! The gRPC service `Disco`, which the `disco` command calls. Most methods accept only administrators and managers. Some also accept deploy
-//! certificates, which allow applying a single project.
+//! certificates, whose holders may run `disco apply` for a single project.
 
 use crate::drivers::api::{
     Api,

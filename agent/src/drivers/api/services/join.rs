@@ -1,7 +1,7 @@
 //! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because any client can call it, the module
 //! `throttle` limits how much work the callers can cause.
 //!
-//! To prove that it holds a join token, the joining node uses the token to sign its TLS session with this manager.
+//! To prove that it holds a join token, the joining node uses the token to sign the TLS session between itself and this manager.
 //!
 //! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
 //! tokens cannot block a node that has a valid token.
@@ -34,7 +34,7 @@ use proto::{
 use std::{sync::Arc, time::Instant};
 use tonic::{Code, Request, Response, Status};
 
-/// The secret of every valid token is at most this long.
+/// The maximum length of a token's secret.
 const SECRET_BYTES_MAX: usize = 256;
 
 pub struct JoinService(pub Arc<Api>);
@@ -79,8 +79,8 @@ impl Join for JoinService {
 }
 
 impl Api {
-    /// Whether this manager's own copy of the state accepts the joining node. An outdated copy does no harm, because the leader checks the
-    /// token again.
+    /// Whether the node may join, according to this manager's own copy of the state. An outdated copy does no harm, because the leader
+    /// checks the token again.
     async fn is_invited(&self, request: &v1::JoinRequest, session: &[u8]) -> bool {
         let Ok(Ask::Join { token, node }) = self.joining(request.clone(), session) else { return false };
         let answer = self.replica.ask(Principal::Joiner, Ask::Invited { token, node: node.id }).await;
@@ -122,14 +122,14 @@ impl Api {
         Ok(Ask::Join { token, node })
     }
 
-    /// Verifies the signature. Returns the token that made it, and the decoded request.
+    /// Verifies the signature. Returns the token that was used for signing, and the decoded request.
     fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(ShownToken, v1::JoinRequest), Status> {
         let invalid = |why: &str| refuse("invalid", why);
         let session = session.try_into().map_err(|_| invalid("a signed join request must come over TCP, not over a Unix socket"))?;
         let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
         let proof = TokenProof { shown: ShownToken { key: TokenKey(key), launch, sent: false }, signature };
         let purpose = Purpose::Join { session: &session, request: &signed.request };
-        // A wrong signature may just mean that the client signed the request for an earlier connection that has since broken. So answer
+        // A wrong signature might just mean that the client signed the request for an earlier connection that has since broken. So answer
         // `stale`, which lets the client try again.
         let token = proof
             .check(&self.trust.authorities(), purpose)

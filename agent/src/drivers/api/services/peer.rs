@@ -1,8 +1,8 @@
-//! The service that nodes call on each other.
+//! The gRPC service through which nodes call each other.
 //!
 //! Any node of the cluster may send reports and renew its certificate. Only managers may send Raft messages, snapshots, membership changes
 //! and forwarded requests. The answer to each report contains the managers and their keys. A node that has no Raft data yet knows the
-//! managers only from these answers, and it accepts manager-only requests from no other nodes. So a new node cannot become a Raft
+//! managers only from these answers, and accepts manager-only requests only from the nodes listed there. So a new node cannot become a Raft
 //! member until its first report is answered. This takes about a second, because a node reports once a second.
 
 use crate::{
@@ -118,9 +118,9 @@ impl Peer for PeerService {
 
     async fn callbacks(&self, request: Request<Done>) -> Result<Response<Self::CallbacksStream>, Status> {
         let from = self.0.authorizer.node(&request)?;
-        // With callbacks, the leader asks a node to connect to it instead of connecting to the node. Allow this only for a node that the
-        // leader cannot reach. Otherwise an attacker with a copy of a node's key could connect from any address and receive the requests
-        // that are meant for that node.
+        // With callbacks, the leader does not connect to a node, but asks the node to open the connection. Allow this only for a node that
+        // the leader cannot reach. Otherwise an attacker with a copy of a node's key could connect from any address and receive the
+        // requests that are meant for that node.
         let status = self.0.leaders_status(Principal::Node(self.0.node)).await?;
         if !status.nodes.iter().any(|node| node.id == from.to_string() && node.cannot_be_called) {
             return Err(refusal::refuse("invalid", "the leader can call this node, so it needs no callbacks"));
@@ -235,7 +235,7 @@ impl Peer for PeerService {
 impl PeerService {
     /// Returns the next message of a manager's stream. The list of managers may change while the stream is open, so this function
     /// authorizes the sender again after each message and every `CHECK_INTERVAL`. The stream of a removed node therefore ends even if that
-    /// node sends nothing. `silence_max` is the longest time that the sender may send nothing.
+    /// node sends nothing. `silence_max` limits how long the sender may stay silent.
     async fn next<T>(
         &self,
         stream: &mut Streaming<T>,

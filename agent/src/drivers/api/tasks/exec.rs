@@ -25,10 +25,10 @@ use tonic::{Code, Status, Streaming};
 
 pub type Outputs = Replies<v1::ExecOutput>;
 
-/// Serves a user's request. The task may run on any node.
+/// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
-/// No such task runs, its node cannot be reached, or the program cannot run.
+/// No such task is running, its node cannot be reached, or the program cannot run.
 pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
@@ -42,8 +42,8 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
     Ok(Box::pin(outputs.map_err(|status| explain(unreachable, status))?))
 }
 
-/// Runs a program in a task, with empty standard input, and waits until the program exits. The task may run on any node. The program ends
-/// when the future is dropped.
+/// Runs a program in a task, with empty standard input, and waits until the program exits. The task can be on any node. Dropping the future
+/// ends the program.
 ///
 /// # Errors
 /// The program cannot run, or has failed. If it has failed, the message includes the end of its standard error output.
@@ -93,10 +93,10 @@ pub fn explain(unreachable: Option<String>, status: Status) -> Status {
     }
 }
 
-/// Serves a manager's request. The task must run on this node.
+/// Serves a manager's request. The task must be running on this node.
 ///
 /// # Errors
-/// The task does not run here, or the program cannot run.
+/// The task is not running on this node, or the program cannot run.
 pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::ExecInput>) -> Result<Outputs, Status> {
     let start = start_of(&mut input).await?;
     run(api, start, input).await
@@ -113,8 +113,8 @@ async fn start_of(input: &mut Streaming<v1::ExecInput>) -> Result<v1::ExecStart,
     }
 }
 
-/// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task, and
-/// prefers healthy tasks.
+/// Finds a running task and its node. `wanted` names a task or a service. For a service, this function chooses the first running task that
+/// is not unhealthy, or else the first running task.
 pub async fn find(api: &Api, principal: Principal, wanted: &str) -> Result<Found, Status> {
     let status = api.leaders_status(principal).await?;
     let tasks = status.services.iter().flat_map(|service| service.tasks.iter().map(move |task| (&service.name, task)));

@@ -1,4 +1,4 @@
-//! Streams the log lines of a service's tasks, either from this node alone or from all nodes, merged by time.
+//! Streams the log lines of a service's tasks, either from this node alone or from all nodes. Lines from several nodes are merged by time.
 //!
 //! To merge, we compare the next line of each node, and return the oldest. A node without new lines must not block the others. So if a node
 //! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, the merge adds a
@@ -31,11 +31,11 @@ use tonic::Status;
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub type Lines = Replies<v1::LogLine>;
 
-/// How long to wait for a node that sends nothing, while lines of other nodes are ready.
+/// How long to wait for a silent node when lines from other nodes are ready.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How often to check whether more nodes run tasks of the service, and whether the reader is still authorized.
+/// How often to check whether the service now has tasks on additional nodes, and whether the reader is still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How many lines of one node may wait for the merge.
+/// How many lines from one node may be queued for the merge.
 const AHEAD: usize = 16;
 
 /// Returns the log lines of the tasks on this node.
@@ -122,7 +122,7 @@ impl Reading {
 /// nodes that accept visitors.
 ///
 /// # Errors
-/// The service does not exist, or the cluster did not say which nodes run its tasks.
+/// The service does not exist, or the query for the nodes that run its tasks has failed.
 pub async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
     let nodes = nodes_of(&api, &principal, &request).await?;
     let mut merge = Merge { api, principal, request, known: BTreeSet::new(), sources: Sources::default(), looked: Instant::now() };
@@ -250,8 +250,8 @@ impl Sources {
         }
     }
 
-    /// Waits until one of the sources without a pending line gets one. `others_wait` means that lines of other sources are ready. In that
-    /// case, waits at most `SILENCE`. On timeout, every source that still has no line is marked as silent.
+    /// Waits until a line arrives at any source that has no pending line. `others_wait` means that lines of other sources are ready. In
+    /// that case, waits at most `SILENCE`. On timeout, every source that still has no line is marked as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -363,7 +363,7 @@ mod tests {
         let before = Instant::now();
         for lines in &mut both {
             while block_on(lines.next()).expect("the last message is the refusal").is_ok() {
-                assert!(before.elapsed() < CHECK_INTERVAL * 100, "the stream did not end");
+                assert!(before.elapsed() < CHECK_INTERVAL * 100, "the stream should have ended by now");
             }
             assert!(block_on(lines.next()).is_none());
         }
@@ -381,7 +381,7 @@ mod tests {
         for at_ms in [5, 6] {
             assert_eq!(block_on(sources.next(true)), Some(line(at_ms)));
         }
-        assert!(before.elapsed() >= SILENCE, "the merge did not wait for the silent node: {:?}", before.elapsed());
+        assert!(before.elapsed() >= SILENCE, "the merge should wait for the silent node, but took only {:?}", before.elapsed());
         silent.try_send(line(1)).expect("the queue has space");
         assert_eq!(block_on(sources.next(true)), Some(line(1)), "a silent node should rejoin the merge when it sends a line");
         drop((silent, out));

@@ -1,4 +1,4 @@
-//! Serves `disco logs --requests`: streams the most recent HTTP requests that visitors sent to a public service through this node.
+//! Serves `disco logs --requests`: streams the most recent HTTP requests that this node received from the visitors of a public service.
 
 use crate::{
     drivers::{
@@ -17,7 +17,7 @@ use tonic::Status;
 /// # Errors
 /// `invalid`: the task name in the request does not end with a task number.
 pub fn here(api: &Arc<Api>, request: &v1::LogsRequest, follower: Follower) -> Result<impl Stream<Item = v1::LogLine> + use<>, Status> {
-    // A task is called `web.3` or `3`.
+    // The task can be given as `web.3` or just as `3`.
     let number = |task: &str| task.rsplit('.').next().and_then(|number| number.parse().ok()).map(TaskNumber);
     let task = match request.task.as_str() {
         "" => None,

@@ -26,10 +26,10 @@ pub type Pieces = Replies<v1::TunnelPiece>;
 /// The maximum number of data bytes in one message.
 const PIECE: usize = 16 * 1024;
 
-/// Serves a user's request. The task may run on any node.
+/// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
-/// No such task runs, its node cannot be reached, or it does not accept the connection.
+/// No such task is running, the task's node cannot be reached, or the task does not accept the connection.
 pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
@@ -43,10 +43,10 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
     Ok(Box::pin(keeping(place, output)))
 }
 
-/// Serves a manager's request. The task must run on this node.
+/// Serves a manager's request. The task must be running on this node.
 ///
 /// # Errors
-/// The task does not run here, or does not accept the connection.
+/// The task is not running on this node, or does not accept the connection.
 pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await

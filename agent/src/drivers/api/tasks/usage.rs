@@ -8,7 +8,7 @@ use proto::v1;
 use std::{path::Path, sync::Arc, time::Duration};
 use tonic::Status;
 
-/// The reply leaves out nodes that take longer than this to answer.
+/// If a node takes longer than this to answer, the reply contains no usage data for it.
 const NODE_MAX: Duration = Duration::from_secs(3);
 
 /// Asks all nodes at the same time.
@@ -79,7 +79,7 @@ fn link(facts: LinkFacts) -> v1::LinkUsage {
     }
 }
 
-/// Memory and processor time of the whole machine, and the size of the disk that holds this folder.
+/// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = room::size(folder).unwrap_or_default();
     let (memory, machine::Busy { cpus, busy_us }) = (machine::memory(), machine::busy());

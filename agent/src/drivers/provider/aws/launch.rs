@@ -5,7 +5,7 @@ use crate::model::{ids::OperationId, instance::parameter::SPOT};
 use sigv4_ec2::{Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;
 
-/// The type of the root disk. The disk is encrypted, whatever the image says, and deleted with its instance.
+/// The type of the root disk. The disk is encrypted regardless of the image's settings, and is deleted with its instance.
 const DISK_KIND: &str = "gp3";
 
 /// Builds the request. Equal arguments must give equal requests, because EC2 accepts a repeated launch only if nothing in it has changed.

@@ -3,8 +3,8 @@
 //! Each launch has a unique id, called its operation. A launch is one RunInstances call with the operation as its client token (EC2's
 //! idempotency key). So if the call is repeated, EC2 answers with the same instance. Before the call, we search for an instance that is
 //! tagged with the operation. If that instance has already been terminated, we do not launch it again. We trust only tags in our own
-//! namespace, and never touch anything without such tags. Credentials come from the places where Amazon's own tools look for them, never
-//! from the configuration.
+//! namespace, and never touch anything without such tags. Credentials never come from the configuration. We look for them in the same
+//! places as Amazon's own tools.
 
 mod error;
 mod launch;
@@ -42,8 +42,8 @@ pub mod parameter {
     pub const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.
     pub const DISK: &str = "disk_gib";
-    /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). EC2
-    /// refuses a known token with changed parameters.
+    /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). This
+    /// is needed because EC2 refuses a known token with changed parameters.
     pub const LAUNCH_ATTEMPT: &str = "attempt";
     /// The user to log in as on machines of this image.
     pub const USER: &str = "user";
@@ -142,7 +142,7 @@ impl AwsProvider {
         }
     }
 
-    /// Returns EC2's reason for the termination of one of our instances, or `None` if it has not ended, or EC2 does not show it.
+    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance has not ended or EC2 does not list it.
     pub fn why_ended(&self, id: &str) -> Result<Option<String>, ProviderError> {
         match self.instance_of_cluster(id) {
             Ok(found) if found.state.is_gone() => Ok(Some(found.state_reason.unwrap_or_else(|| "EC2 does not say why".into()))),
@@ -198,7 +198,7 @@ fn state(state: &Ec2State) -> InstanceState {
         Ec2State::Running => InstanceState::Running,
         Ec2State::Stopping => InstanceState::Stopping,
         Ec2State::Stopped => InstanceState::Stopped,
-        // A machine that shuts down never comes back.
+        // In EC2, `ShuttingDown` means that the machine is being terminated, so it never comes back.
         Ec2State::ShuttingDown | Ec2State::Terminated => InstanceState::Terminated,
         _ => InstanceState::Pending,
     }

@@ -2,7 +2,7 @@
 //!
 //! It is a shell script, which cloud-init runs once, as root. Any process on the machine can read the script, so it contains nothing
 //! sensitive. It has only the addresses of existing nodes (seeds), the CA's certificate, and a join token that works only for this machine.
-//! The machine gets the program from a node, and checks its digest.
+//! The machine gets the program from a node, and checks the program's digest.
 
 use super::{super::ProviderError, parameter};
 use crate::{

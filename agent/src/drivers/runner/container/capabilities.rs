@@ -46,7 +46,7 @@ const NAMES: [&str; 41] = [
 ];
 
 /// The capabilities that a container has unless its declaration adds or drops capabilities. This is Docker's list without MKNOD, which
-/// programs hardly need.
+/// programs rarely need.
 const USUAL: [&str; 13] = [
     "CHOWN",
     "DAC_OVERRIDE",

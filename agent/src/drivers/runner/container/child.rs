@@ -54,7 +54,7 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done;
-    // The runner waits for an error message only for a few seconds. If it has stopped waiting, write to the standard error, which goes to
+    // The runner waits only a few seconds for an error message. If it has stopped waiting, write to the standard error, which goes to
     // the task's log.
     if (&control).write_all(why.as_bytes()).is_err() {
         eprintln!("disco: {why}");
@@ -88,7 +88,8 @@ fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
     root::build(&plan.root, &plan.process.cwd)?;
     let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
     syscall::replace_stdio(null.as_fd(), 0).map_err(cannot("replace its input"))?;
-    // Wait for the runner's byte. If the connection closes instead, the runner died before the task had a record.
+    // Wait for the byte with which the runner lets the program start. If the connection closes instead, the runner died before the task had
+    // a record.
     if (&*control).read_exact(&mut [0]).is_err() {
         exit(1);
     }

@@ -61,7 +61,7 @@ fn confine(process: &Process) -> Result<Who, String> {
     set_limits(process)?;
     drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
     if !process.privileged {
-        // This needs CAP_SYS_ADMIN, so do it before the user changes.
+        // This needs CAP_SYS_ADMIN, so do it before switching to the program's user.
         filter_calls(&seccomp::filter(process.capabilities)).map_err(cannot("filter its system calls"))?;
     }
     chdir(&*process.cwd).map_err(cannot(format!("enter {}", process.cwd)))?;
@@ -133,7 +133,7 @@ fn run(process: &Process, who: &Who) -> String {
             ErrorKind::NotFound => {
                 return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image");
             }
-            // Like a shell, try the next folder, which may have a file of that name that can run.
+            // Like a shell, try the next folder, which may have an executable file of that name.
             ErrorKind::PermissionDenied => failed = failed.or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid))),
             _ if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
                 return format!(

@@ -44,7 +44,7 @@ pub fn open(root: &Root) -> Result<Vec<Device>, String> {
     }
     paths.sort();
     paths.dedup();
-    paths.into_iter().map(|path| open_one(path).map_err(|error| format!("cannot give it this device of the node: {error}"))).collect()
+    paths.into_iter().map(|path| open_one(path).map_err(|error| format!("cannot attach a device of the node: {error}"))).collect()
 }
 
 fn open_one(path: String) -> Result<Device, String> {
@@ -53,7 +53,7 @@ fn open_one(path: String) -> Result<Device, String> {
     Ok(Device { tree, is_folder: Path::new(&path).is_dir(), path })
 }
 
-/// All devices of the node, and all its folders with devices.
+/// The paths of the node's devices and device folders in /dev, except those in `OWN`.
 fn all() -> impl Iterator<Item = String> {
     let found = fs::read_dir("/dev").into_iter().flatten().flatten();
     found.filter_map(|entry| {

@@ -48,7 +48,7 @@ pub fn open_terminal(task: &TaskFile) -> io::Result<(OwnedFd, OwnedFd)> {
 }
 
 /// Starts an additional program in a container. The program gets the same user, working directory, environment and capabilities that the
-/// container's main program started with. Returns its process id.
+/// container's main program started with. Returns the new program's process id.
 pub fn start_beside(
     node: &NodeInfo,
     task: &TaskFile,

@@ -1,7 +1,7 @@
 //! Encodes nftables rules in the kernel's format (linux/netfilter/nf_tables.h).
 //!
-//! A rule is a list of expressions. Most expressions load a value into register 1 or compare it. The first comparison that fails ends the
-//! rule.
+//! A rule is a list of expressions. Most expressions load a value into register 1, or compare that register with a constant. The first
+//! comparison that fails ends the rule.
 
 use super::netlink::{Attributes, CREATE, Message, ask_together, list};
 use rustix::net::netlink::NETFILTER;
@@ -42,10 +42,10 @@ const BATCH_END: u16 = 17;
 const VERDICT: u32 = 0;
 const FIRST: u32 = 1;
 const SECOND: u32 = 2;
-/// Registers of four bytes. The first four of them are parts of register 1.
+/// Registers of four bytes. The kernel's first four such registers overlap register 1.
 const PARTS: [u32; 2] = [8, 9];
 
-/// Carries out all changes, or none.
+/// Carries out the changes atomically: either all of them or none.
 ///
 /// # Errors
 /// As netlink(7).
@@ -140,7 +140,7 @@ pub fn chain(
     let place = device.into_iter().fold(place, |place, device| place.text(3, device));
     let chain = message(NEW_CHAIN, CREATE, family, |chain| chain.text(1, table).text(3, name).nest(4, place).text(7, kind));
     let rules = rules.into_iter().map(|rule| {
-        // 0x800: after the other rules of the chain.
+        // The flag 0x800 appends the rule to the end of the chain.
         message(NEW_RULE, CREATE | 0x800, family, |attributes| attributes.text(1, table).text(2, name).nest(4, rule.expressions))
     });
     [chain].into_iter().chain(rules).collect()

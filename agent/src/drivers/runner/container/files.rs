@@ -10,7 +10,7 @@ use std::{fs, io::ErrorKind, net::IpAddr};
 /// This file lists the upstream name servers of systemd-resolved. On a machine with systemd-resolved, /etc/resolv.conf names only a
 /// loopback address, which a container cannot reach.
 const UPSTREAM: &str = "/run/systemd/resolve/resolv.conf";
-/// Public name servers, used if a container can reach none of the node's name servers. Docker has the same fallback.
+/// Public name servers, used if a container cannot reach any of the node's name servers. Docker has the same fallback.
 const PUBLIC: [&str; 2] = ["8.8.8.8", "8.8.4.4"];
 const PUBLIC_6: [&str; 2] = ["2001:4860:4860::8888", "2001:4860:4860::8844"];
 
@@ -51,7 +51,7 @@ impl Texts {
         let name = format!("{}\n", self.host_name);
         for (path, text) in [("/etc/hosts", &self.hosts), ("/etc/hostname", &name), ("/etc/resolv.conf", &self.resolv)] {
             match fs::remove_file(path) {
-                // For example, the image has a folder there.
+                // Skip a path that cannot be removed, for example because the image has a folder there.
                 Err(error) if error.kind() != ErrorKind::NotFound => {}
                 _ => fs::write(path, text).map_err(cannot(format!("write {path}")))?,
             }

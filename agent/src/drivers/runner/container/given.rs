@@ -1,4 +1,4 @@
-//! Files that a declaration gives to a container (`files`). They may be secrets, so they are in memory and never on the node's disk.
+//! Files that a declaration gives to a container (`files`). They may be secrets, so they are kept in memory, never on the node's disk.
 
 use super::{cover::PLAIN, mounts::make_place, plan::GivenFile, trouble::cannot};
 use rustix::mount::{MountFlags, UnmountFlags, mount, mount_bind, mount_remount, unmount};

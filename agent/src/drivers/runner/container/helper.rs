@@ -46,8 +46,8 @@ fn start(file: Arc<OwnedFd>, namespaces: u32, terminal: bool) -> Result<(Program
 }
 
 /// Returns a sealed in-memory copy of this program. A container can reach the helper's executable as `/proc/PID/exe`, and must not be able
-/// to overwrite it. Root prevents that with a read-only mount, but an ordinary user cannot, so the helper runs this copy instead. The copy
-/// is freed when the helper no longer runs it.
+/// to overwrite it. A runner that is root prevents that with a read-only mount. An ordinary user cannot create such a mount, so the helper
+/// runs this copy instead. The copy is freed when the helper no longer runs it.
 fn copied() -> Result<Arc<OwnedFd>, String> {
     let copy = || -> io::Result<OwnedFd> {
         let flags = MemfdFlags::CLOEXEC | MemfdFlags::ALLOW_SEALING;
@@ -66,7 +66,7 @@ fn mounted() -> Result<Arc<OwnedFd>, String> {
         return Ok(file.clone());
     }
     let opened = own_program().map_err(|error| match error.kind() {
-        io::ErrorKind::PermissionDenied => "this node's root may not mount anything, which containers need".to_owned(),
+        io::ErrorKind::PermissionDenied => "containers need mounts, but even root is not allowed to mount on this node".to_owned(),
         io::ErrorKind::Unsupported => "containers need Linux 5.12 or newer".to_owned(),
         _ => format!("cannot open the program that builds it: {error}"),
     })?;

@@ -17,7 +17,8 @@ const HEADER_BYTES: usize = 40;
 const POLICY_OF_FORWARD: usize = 64;
 const SIZE: usize = 80;
 
-/// Whether the chain FORWARD drops packets by default and has no exception for us: no rule of the table mentions our interfaces.
+/// Whether the chain FORWARD drops packets by default and has no exception for us. Any rule of the table that mentions our interfaces
+/// counts as an exception.
 pub fn refuses() -> bool {
     // Check first whether the table exists, because asking for its rules would make the kernel create it.
     let tables = fs::read_to_string("/proc/net/ip_tables_names").unwrap_or_default();

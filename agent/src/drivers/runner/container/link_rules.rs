@@ -1,13 +1,13 @@
 //! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace.
 //!
-//! A link lets a container connect to another service by name. The name of each link resolves to a loopback address (`link_address`). The
-//! rules redirect all connections to these addresses to a single socket, on which `discod links` accepts them. That process then asks the
-//! kernel for the connection's original destination address and port. So a link works for any port, and does not conflict with a program in
-//! the container that listens on the same port.
+//! A link lets a container connect to another service by name. The name of each link resolves to a loopback address (`link_address`).
+//! Connections to any of these addresses are redirected to a single socket, on which `discod links` accepts them. That process then asks
+//! the kernel for the connection's original destination address and port. So a link works for any port, and does not conflict with a
+//! program in the container that listens on the same port.
 //!
-//! If no task behind the link listens on a port, the kernel refuses the connection. Otherwise start scripts that wait for a port, like
-//! `until nc -z db 5432`, would continue too early. While `discod links` is not running, or has not yet reported which ports are open, the
-//! rules drop the connection's packets instead. TCP then retransmits after a second, so the program waits instead of failing.
+//! The kernel refuses a connection if no task behind the link listens on the requested port. Otherwise start scripts that wait for a port,
+//! like `until nc -z db 5432`, would continue too early. While `discod links` is not running, or has not yet reported which ports are open,
+//! the rules drop the connection's packets instead. TCP then retransmits after a second, so the program waits instead of failing.
 
 use super::{
     expressions::{self as nft, IPV4, Rule},
@@ -27,8 +27,8 @@ use std::{
 
 const TABLE: &str = "disco-links";
 const OPEN: &str = "open";
-/// The socket at which the connections of all links of a container arrive. Its address is not among the addresses of the links, which start
-/// with 127.80.
+/// The socket that receives the connections for all of a container's links. Its address is not among the addresses of the links, which
+/// start with 127.80.
 const SOCKET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 81, 0, 1), 1);
 /// How many connections may be queued for `discod links` to accept.
 const WAITING_MAX: i32 = 256;
@@ -57,14 +57,14 @@ fn to_links() -> Rule {
     Rule::new(IPV4).destination().masked([255, 255, 0, 0]).is(&[127, 80, 0, 0])
 }
 
-/// Lets the container connect to these addresses and ports of its links, and to no others. `pid`: a process of the container. With
-/// `listen`, returns the socket at which the connections arrive.
+/// Lets the container connect to these addresses and ports of its links, and to no others. `pid`: a process of the container. If `listen`
+/// is set, returns the socket at which the connections arrive.
 ///
 /// # Errors
 /// The container has ended, or as netlink(7).
 pub fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option<OwnedFd>> {
     in_network_of(pid, || {
-        // The rules must not lead connections to a socket that does not exist yet.
+        // Create the socket first, so that the rules never redirect connections to a socket that does not exist yet.
         let socket = if listen { Some(listener()?) } else { None };
         let mut changes = nft::replace_ports(TABLE, OPEN, ports);
         changes.extend(nft::only_rule(IPV4, TABLE, "shut", to_links().refuse()));
@@ -76,7 +76,7 @@ pub fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option
 fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let network = File::open(format!("/proc/{pid}/ns/net"))?;
     let work = || {
-        // This changes only this thread, which ends afterwards.
+        // Only this thread enters the namespace, and the thread ends afterwards.
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
         work()
     };

@@ -108,7 +108,8 @@ fn content_of(places: &Places, layer: &str) -> Result<OwnedFd, String> {
     opened.map_err(|_| format!("layer {layer} with its files is not on this node: start the task again"))
 }
 
-/// All containers share a layer, so a container that may change a file gets a copy, which is deleted with the container.
+/// Layers are shared between containers. So if the mount is writable, the container gets its own copy of the file. The copy is deleted with
+/// the container.
 fn of_layer(places: &Places, layer: &str, mount: &Attached) -> Result<Opened, String> {
     let mut content = content_of(places, layer)?;
     let (own, path) = (format!("/proc/self/fd/{}", content.as_raw_fd()), &mount.path);
@@ -157,8 +158,8 @@ fn tree(source: &OwnedFd) -> Result<OwnedFd, String> {
     open_tree(source, "", copy | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE).map_err(cannot("copy a mount of this node"))
 }
 
-/// Fills a new volume with local files from next to cluster.js, or with the files that the image has at the volume's path. Call it after
-/// `pivot_root`, and before any mount is attached.
+/// Fills a new volume, either with local files that were next to cluster.js, or with the files that the image has at the volume's path.
+/// Call it after `pivot_root`, and before any mount is attached.
 pub fn fill(open: &mut Open<'_>) -> Result<(), String> {
     match &mut open.source {
         Opened::Tree { unfilled, .. } => {

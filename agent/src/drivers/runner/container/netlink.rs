@@ -20,7 +20,7 @@ const HEADER_BYTES: usize = 16;
 pub struct Attributes(Vec<u8>);
 
 impl Attributes {
-    /// Attributes that follow a structure of a fixed size.
+    /// Starts a list of attributes that is preceded by the fixed-size structure `fixed`.
     pub fn after(fixed: &[u8]) -> Attributes {
         Attributes(fixed.to_vec())
     }

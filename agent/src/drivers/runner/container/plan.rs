@@ -64,7 +64,7 @@ pub struct Root {
     pub hosts: Vec<(String, String)>,
     #[n(9)]
     pub network: Network,
-    /// The folders on the node from which the container is built, and the folders that it must not mount.
+    /// The node's folders that the container is built from, and those that the container must not mount.
     #[n(10)]
     pub places: Places,
     #[n(11)]
@@ -171,7 +171,7 @@ pub struct Process {
     pub environment: Vec<String>,
     #[n(2)]
     pub cwd: String,
-    /// `user`, `user:group`, or their numbers. The names are those in the image's own files.
+    /// `user`, `user:group`, or their numbers. Names are looked up in the image's /etc/passwd and /etc/group.
     #[n(3)]
     pub user: String,
     #[n(4)]
@@ -263,7 +263,8 @@ impl Plan {
         Ok(Plan { root, process })
     }
 
-    /// Changes the plan for a node without root, where a relay passes on the connections. The links then use addresses of the node.
+    /// Adapts the plan to a node that does not run as root, where a relay passes on the connections. The links then use addresses of the
+    /// node.
     pub fn relay(&mut self, order: &TaskOrder) {
         self.root.network = Network::Relayed;
         // `hosts` begins with one entry for each link, in the same order.
@@ -393,7 +394,7 @@ fn given(path: &str, content: &Content, secrets: &TaskSecrets) -> Result<GivenFi
     Ok(GivenFile { path: inside(path)?, bytes: bytes.to_vec() })
 }
 
-/// Outer folders come before the folders inside them.
+/// Returns all mounts, sorted so that outer folders come before the folders inside them.
 fn mounts(image: &ImageConfig, container: &ContainerSpec, numbers: &BTreeMap<&str, u64>) -> Result<Vec<Attached>, String> {
     let mut attached = container.mounts.iter().map(|mount| attached(mount, numbers)).collect::<Result<Vec<_>, String>>()?;
     let is_taken = |path: &String| attached.iter().any(|other| other.path == *path) || container.tmpfs.contains(path);

@@ -49,7 +49,7 @@ const HIDDEN: [&str; 12] = [
     "/sys/devices/virtual/powercap",
     "/sys/firmware",
 ];
-/// Builds the file system. Afterwards `/` is the image, and the container can reach only those files of the node that are attached.
+/// Builds the file system. Afterwards `/` is the image, and the container can reach no files of the node except the attached ones.
 pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
     // Make all mounts private. Otherwise the mounts that this function creates would appear on the node too.
     mount_change("/", MountPropagationFlags::REC | MountPropagationFlags::PRIVATE).map_err(cannot("separate its mounts from the node"))?;
@@ -66,7 +66,7 @@ pub fn build(root: &Root, cwd: &str) -> Result<(), String> {
 
     let system = if root.privileged { PLAIN } else { PLAIN | MountFlags::RDONLY };
     sys.map_or_else(|| of_kernel("/sys", "sysfs", system, ""), |sys| attach_kernel("/sys", &sys))?;
-    // This fails if the kernel has no control groups of version 2.
+    // Ignore an error, because the kernel may not support cgroup v2.
     let _ = new("/sys/fs/cgroup", "cgroup2", system, "");
     of_kernel("/dev", "tmpfs", MountFlags::NOSUID | nodev, "mode=755,size=64m")?;
     devices::attach(devices, root.privileged)?;
@@ -113,7 +113,7 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     for name in ["upper", "work", "root"] {
         fs::create_dir(format!("{task}/{name}")).map_err(cannot("make a folder for its files"))?;
     }
-    // `upper` determines the mode of `/`. Open it to all users, so that a program that does not run as root can enter `/`.
+    // `upper` determines the mode of `/`. Make it accessible to all users, so that a program that does not run as root can enter `/`.
     fs::set_permissions(format!("{task}/upper"), Permissions::from_mode(0o755)).map_err(cannot("open its files to all users"))?;
     let open = |path: String| rustix::fs::open(path, OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC, Mode::empty());
     let lower = root.layers.iter().map(|name| {
@@ -133,7 +133,7 @@ fn overlay(root: &Root, nodev: MountFlags) -> Result<(), String> {
     let mounted = mount("overlay", &*format!("{task}/root"), "overlay", nodev, Some(&*text(options)?)).map_err(io::Error::from);
     mounted.map_err(|error| match error.kind() {
         _ if error.raw_os_error() == Some(Errno::NODEV.raw_os_error()) => {
-            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` loads it where it exists".to_owned()
+            "this machine's kernel has no overlayfs, which containers need: `modprobe overlay` loads it if it is installed".to_owned()
         }
         ErrorKind::InvalidInput => {
             format!("the file system of {task} cannot hold the files of containers (overlayfs): use a disk with ext4, xfs or btrfs")
@@ -156,8 +156,8 @@ fn attach_kernel(path: &str, tree: &OwnedFd) -> Result<(), String> {
     move_mount(tree, "", CWD, path, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH).map_err(cannot(format!("attach {path}")))
 }
 
-/// Deletes a link or a file that the image has at this path. A mount that followed a link would end up at a different path, where its files
-/// are not hidden.
+/// If the image has a link or a file at this path, deletes it. A mount that followed a link would end up at a different path, where its
+/// files are not hidden.
 fn replace_link(path: &str) -> Result<(), String> {
     match fs::symlink_metadata(path).is_ok_and(|about| !about.is_dir()) {
         true => fs::remove_file(path).map_err(cannot(format!("replace {path} of the image"))),

@@ -93,8 +93,8 @@ fn attempt_in(place: &str) -> Result<(), String> {
 pub fn of_kernel(privileged: bool) -> Result<[OwnedFd; 2], String> {
     let plain = MountAttrFlags::MOUNT_ATTR_NOSUID | MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
     let read_only = if privileged { MountAttrFlags::empty() } else { MountAttrFlags::MOUNT_ATTR_RDONLY };
-    // This mount fails if the container uses the node's network, or if something on the node covers a part of /sys. Then use the node's own
-    // mount.
+    // This mount fails if the container uses the node's network, or if something on the node covers a part of /sys. In that case, use the
+    // node's own mount.
     let sys = new("sysfs", plain | read_only).or_else(|_| of_node("/sys"))?;
     let proc = match new("proc", plain) {
         // If this process does not have pid 1, the container shares the node's PID namespace.

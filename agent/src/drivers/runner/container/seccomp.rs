@@ -61,7 +61,7 @@ const REFUSED: [(c_long, u32, &str); 50] = [
     (SYS_get_mempolicy, 275, "SYS_NICE"),
     (SYS_pidfd_getfd, 438, "SYS_PTRACE"),
 ];
-/// A placeholder for the number of a call that 32-bit programs do not have.
+/// A placeholder for the 32-bit number, if a call does not exist for 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const NONE: u32 = u32::MAX;
 /// Refused calls that are specific to x86_64: on other architectures, either the call or its libc constant does not exist.
@@ -76,7 +76,7 @@ const REFUSED_HERE: [(c_long, u32, &str); 6] = [
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const REFUSED_HERE: [(c_long, u32, &str); 0] = [];
-/// Calls that only 32-bit programs have: older forms of umount, stime, clock_settime and clock_adjtime, and vm86.
+/// Calls that only 32-bit programs have: the old umount, stime, variants of clock_settime and clock_adjtime, and vm86.
 const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404, "SYS_TIME"), (405, "SYS_TIME"), (113, ""), (166, "")];
 
 /// The machine's name in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
@@ -91,7 +91,7 @@ const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
 const MACHINE_32: u32 = 0;
 const CLONE_32: u32 = 120;
-/// The newest system call (mseal) for which this filter was checked against Docker's profile.
+/// The newest system call that this filter knows (mseal). Up to this number, the filter was checked against Docker's profile.
 const NEWEST: u32 = 462;
 /// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2) cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;

@@ -1,4 +1,4 @@
-//! Which signal asks a container to end, and whether its first process handles it.
+//! Which signal asks a container to end, and whether the container's first process handles that signal.
 //!
 //! The kernel delivers a signal to a container's first process only if that process has a handler for the signal (pid_namespaces(7)). So a
 //! program without a handler for SIGTERM would continue to run until it is killed.
@@ -40,8 +40,8 @@ fn parse(text: &str) -> Option<u32> {
 
 /// Whether a process handles this signal, or waits for signals.
 pub fn hears(pid: u32, signal: i32) -> bool {
-    // SIGKILL needs no handler, so it is sent to the first process. If we killed the container's other processes before the first process,
-    // the first process would briefly keep running without them.
+    // SIGKILL needs no handler, so return `true`, which makes the caller send it to the first process. If we killed the container's other
+    // processes before the first process, the first process would briefly keep running without them.
     if signal == libc::SIGKILL {
         return true;
     }

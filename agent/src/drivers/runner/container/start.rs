@@ -147,7 +147,7 @@ pub fn start(
     let wanted =
         before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
     if let Some(before) = &mut before {
-        // The runner may have been killed before it could do this.
+        // Clean up after the last run, in case the runner was killed before it could do so.
         clean(means, before);
     }
     let host = ports::own_address(&node.host);
@@ -182,7 +182,7 @@ pub fn start(
         |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
     let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
     if !volumes.is_empty() {
-        // Mount the device before the fork, because the child does not see later mounts.
+        // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
         storage::device::provide(&runner_of(&folder).join(volumes::FOLDER), node.volumes_device.as_deref())?;
     }
 
@@ -341,6 +341,6 @@ mod tests {
             assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
         }
         let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
-        assert!(starts.len() > 95, "different tasks begin at different places: {}", starts.len());
+        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
     }
 }

@@ -4,8 +4,8 @@
 //! removed with its container.
 //!
 //! If a port of the node belongs to the container, connections to that port are redirected to the container's address (DNAT). The container
-//! sees the caller's real address. The exception is a loopback address, which is replaced because the container would be unable to send
-//! answers to it. Other machines and other containers cannot reach any other port of the container.
+//! sees the caller's real address. The exception is a caller with a loopback address. Such an address is replaced, because the container
+//! could not send answers to it. Other machines and other containers cannot reach any other port of the container.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -26,7 +26,7 @@ pub struct Door {
     pub inside: u16,
 }
 
-/// Marks the connections that come in through a container's ports, so that they can be ended with the container.
+/// Marks the connections that come in through a container's ports, so that they can be ended when the container ends.
 fn mark_of(number: u16) -> u32 {
     0xd15c_0000 | u32::from(number)
 }
@@ -89,8 +89,8 @@ fn to_container(door: &Door, rule: Rule, number: u16, own: IpAddr) -> Rule {
     rule.mark_connection(mark_of(number)).redirect(own, door.inside)
 }
 
-/// Removes the tables, if they exist, and the kernel's tracking entries for connections through the container's ports. Otherwise the kernel
-/// would send further packets of these connections to an address that does not exist, or belongs to another container.
+/// Removes the tables, if they exist. Also removes the kernel's tracking entries for connections through the container's ports. Otherwise
+/// the kernel would send further packets of these connections to an address that no longer exists or now belongs to another container.
 pub fn remove(name: &str, number: u16) {
     for family in [nft::IPV4, nft::IPV6, nft::DEVICES] {
         // The kernel refuses this if there is no such table.

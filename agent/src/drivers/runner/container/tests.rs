@@ -50,7 +50,7 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
 
 #[test]
 fn entrypoint_and_command_follow_dockers_rules() {
-    // The declared entrypoint and command, and what runs.
+    // Each case has the declared entrypoint, the declared command, and the expected command line.
     let cases = [
         (None, "", "/entry serve all"),
         (None, "once", "/entry once"),
@@ -86,7 +86,7 @@ fn a_variable_of_the_declaration_replaces_that_of_the_image() {
     }
     let mut names: Vec<&str> = environment.iter().filter_map(|variable| variable.split('=').next()).collect();
     names.dedup();
-    assert_eq!(names.len(), environment.len(), "no variable may appear twice");
+    assert_eq!(names.len(), environment.len(), "each variable should appear only once");
 }
 
 #[test]
@@ -142,6 +142,6 @@ fn further_settings_of_a_declaration_are_in_the_plan() {
     assert_eq!(made.root.hosts, [("10.0.0.9", "db"), ("127.0.0.1", "outside")].map(|(address, name)| (address.into(), name.into())));
     assert_eq!((made.root.host_name.as_str(), &made.root.network), ("machine", &Network::Node));
     assert_eq!(made.process.capabilities, capabilities::ALL);
-    assert_eq!(made.root.layers, ["02", "01"].map(|byte| byte.repeat(32)), "the top layer comes first");
+    assert_eq!(made.root.layers, ["02", "01"].map(|byte| byte.repeat(32)), "the top layer should come first");
     assert!(plan(&image(), |_, container| container.devices = words("/etc/shadow")).is_err());
 }

@@ -1,4 +1,4 @@
-//! Builds error messages for the user about steps that failed.
+//! Builds user-facing error messages that say which step failed.
 
 use std::{fmt::Display, io};
 

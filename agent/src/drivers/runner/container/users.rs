@@ -10,7 +10,8 @@ pub struct Who {
     pub home: String,
 }
 
-/// `wanted` is `user`, `user:group` or their numbers; empty means root. A numeric id does not need an entry in the files.
+/// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root. A numeric id does not need an entry in
+/// the files.
 ///
 /// # Errors
 /// The files do not contain that name. The error is a message for the user.

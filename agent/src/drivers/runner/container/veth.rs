@@ -152,8 +152,8 @@ pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets up a network that is not connected with the node: the interface `lo` also has the addresses `own` and `GATEWAY`, and gets all
-/// packets to other addresses.
+/// Sets up a network that is not connected with the node: the interface `lo` gets the additional addresses `own` and `GATEWAY`, and packets
+/// for all other addresses are routed to it too.
 ///
 /// # Errors
 /// As netlink(7).
@@ -172,8 +172,8 @@ fn range() -> [u8; 2] {
 }
 
 /// Creates the pair, and sets the hardware address of the node's end explicitly. Otherwise udev changes the address a moment later
-/// (`MACAddressPolicy` in systemd.link(5)). A container that has sent a packet before that change continues to use the old address, and has
-/// no connection for up to a minute.
+/// (`MACAddressPolicy` in systemd.link(5)). If a container sent a packet before that change, it would keep using the old address and lose
+/// connectivity for up to a minute.
 fn make_pair(pid: u32, number: u16) -> io::Result<()> {
     let inside = Attributes::after(&interface(0, false)).text(NAME, "eth0").with(NAMESPACE_OF_PID, &pid.to_ne_bytes());
     let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
@@ -197,7 +197,7 @@ fn interface(index: u32, up: bool) -> Vec<u8> {
     [&[0; 4][..], &index.to_ne_bytes(), &up, &up].concat()
 }
 
-/// The number of the family, and the bytes of the address.
+/// The address family's number, and the address as bytes.
 fn parts(address: IpAddr) -> (u8, Vec<u8>) {
     match address {
         IpAddr::V4(address) => (2, address.octets().to_vec()),
@@ -227,7 +227,7 @@ fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
     Message::new(NEW_ROUTE, NEW, attributes)
 }
 
-/// Programs that try to reach this address get an error at once.
+/// A route that blocks this address: programs that try to reach it get an error at once.
 fn refuse(address: IpAddr) -> Message {
     const PROHIBIT: u8 = 8;
     Message::new(NEW_ROUTE, NEW, route_header(address, 0, PROHIBIT))

@@ -4,8 +4,8 @@
 //! the same volume numbers.
 //!
 //! A new volume is filled from the image: it gets the owner, the mode and the content of the image's folder at the mount path. cluster.js
-//! can name other content instead. The volume has a temporary name until it is completely filled. So a volume that has its final name may
-//! be in use, and is never filled again.
+//! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
+//! be in use, so it is never filled again.
 
 use super::trouble::cannot;
 use crate::{
@@ -39,7 +39,7 @@ const FILLED_AT: &str = "/dev/.disco-volume";
 /// Where the folder with a new volume's content is mounted, unless the content comes from the image.
 const CONTENT_AT: &str = "/dev/.disco-content";
 
-/// A volume that has neither content nor its final name yet.
+/// A volume that has not yet been filled or given its final name.
 pub struct Unfilled {
     /// The folder of the project's volumes, or the top of the volume's own file system.
     around: OwnedFd,
@@ -76,7 +76,7 @@ pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), Str
     Ok((project.to_owned(), format!("{short}{number}")))
 }
 
-/// Opens the folder of a volume. A new volume has to be filled before its use. `volumes`: see [`folder_of`]. The mounts of this
+/// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
 /// process must be separate from the node's.
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
@@ -109,7 +109,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
         if Path::new(around).join(name).exists() {
             continue;
         }
-        // Delete what an interrupted copy has left.
+        // Delete anything that an interrupted copy left behind.
         for entry in fs::read_dir(&new)? {
             let entry = entry?;
             if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
@@ -167,7 +167,7 @@ fn detach(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Changes the owner and group of a folder, and of everything in it, to those in `like`.
+/// Gives a folder, and everything in it, the same owner and group as `like`.
 fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     lchown(path, Some(like.uid()), Some(like.gid()))?;

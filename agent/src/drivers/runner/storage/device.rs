@@ -33,7 +33,7 @@ const EDGE_BYTES: u64 = 8 << 20;
 const SAMPLES: u64 = 256;
 const PIECE_BYTES: u64 = 64 << 10;
 
-/// Makes sure that the folder of the volumes is on the right disk. `device` is the node's setting `volumes_device`.
+/// Makes sure that the volumes' folder is on the right disk. `device` is the node's setting `volumes_device`.
 ///
 /// # Errors
 /// The right disk is not available, so no volume may be used. The message is meant for the user.
@@ -50,7 +50,7 @@ pub fn provide(folder: &Path, device: Option<&str>) -> Result<(), String> {
     mount_at(folder, Path::new(device), &note).map_err(|error| format!("cannot use `volumes_device` {device}: {error}"))
 }
 
-/// Deletes the volumes on the device and unmounts it, if it is mounted. Call this when a node is removed, after its tasks have ended.
+/// If the device is mounted, deletes the volumes on it and unmounts it. Call this when a node is removed, after its tasks have ended.
 ///
 /// # Errors
 /// As unlink(2) and umount(2).
@@ -121,8 +121,8 @@ fn has_volumes(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The UUID of the device's file system, if that is ext4 with [`LABEL`]. The offsets are from "Super Block" in the kernel's ext4
-/// documentation.
+/// The UUID of the device's file system, if it is an ext4 file system with the label [`LABEL`]. The offsets are from "Super Block" in the
+/// kernel's ext4 documentation.
 fn uuid_of(device: &File) -> io::Result<Option<String>> {
     let mut block = [0; 1024];
     device.read_exact_at(&mut block, 1024)?;

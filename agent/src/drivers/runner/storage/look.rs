@@ -27,7 +27,7 @@ pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeDat
     let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
     let mut folders = vec![top];
     while let Some(folder) = folders.pop() {
-        // A file can vanish while its service runs.
+        // Ignore errors, because a running service may delete files at any time.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let Ok(about) = entry.metadata() else { continue };
             if about.is_dir() {

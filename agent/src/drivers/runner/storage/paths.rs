@@ -17,7 +17,7 @@ pub(super) const SPARE: &str = "spare";
 /// Extension of a marker file that exists while the volume is being enlarged. During that time, the volume's file may be larger than the
 /// file system in it.
 pub(super) const GROWS: &str = "grows";
-/// Extension of the folder at which processes mount a volume with a size.
+/// Extension of the mount point for a volume that has a `size`.
 pub(super) const MOUNT: &str = "mount";
 
 /// Returns the path of the volume's auxiliary file with this extension. The name begins with a dot, so it cannot be the name of a volume.

@@ -1,4 +1,4 @@
-//! Before a task starts, resizes its volume to the size that cluster.js declares.
+//! Resizes a task's volume to the size that cluster.js declares, before the task starts.
 //!
 //! A volume that grows is enlarged in place. For any other change, the files are copied to a new volume next to the old one, and one rename
 //! swaps the two volumes. So an interruption or a failure leaves the volume as it was. If growing is interrupted, the next start repairs
@@ -32,14 +32,14 @@ const GROWTH_MAX: u64 = 16;
 
 enum Attempt {
     Done,
-    /// The volume is being checked or resized for another task that is starting. This may take a long time, but it always finishes.
+    /// Another task is starting, and the volume is being checked or resized for it. This may take a long time, but it always finishes.
     Locked,
     /// The volume is in use. The text says what uses it.
     InUse(String),
 }
 
-/// Creates or resizes the volume if necessary. Call this when the task's record is on the disk, and before the task opens the volume.
-/// `runner`: the runner's folder. `size`: in bytes; `None`: no limit.
+/// Creates or resizes the volume if necessary. Call this after the task's record has been written to the disk, and before the task opens
+/// the volume. `runner`: the runner's folder. `size`: in bytes; `None`: no limit.
 ///
 /// # Errors
 /// The volume could not be given this size. The message is meant for the user.
@@ -88,7 +88,7 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
         }
         return Ok(Attempt::Done);
     }
-    // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also need this resize, so they have not
+    // Wait for other tasks that use the volume. Ignore tasks that ask for the same size: they also need this resize, so they cannot have
     // opened the volume yet.
     let uses = |task: &record::TaskFile| {
         task.exit.is_none() && task.order.volumes.contains(&number) && task.order.sizes.get(&number).copied() != size
@@ -99,7 +99,7 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
     let (copy_lock, is_free) = try_lock(&beside(path, COPY_LOCK))?;
     if !is_free {
         // Another process is copying the volume. That may take hours, and the service would be down all that time. So ask the process to
-        // stop, by making its lock file non-empty. The copy is started again later.
+        // stop, by making the lock file non-empty. The copy is started again later.
         copy_lock.set_len(1)?;
         return Ok(Attempt::InUse("a copy".into()));
     }
@@ -175,7 +175,7 @@ fn rewrite(path: &Path, size: Option<u64>) -> io::Result<()> {
     let to = new.as_ref().map_or_else(|| spare.clone(), sized::Mounted::data);
     fs::create_dir(&to)?;
     let target = File::open(&to)?;
-    // With `--archive` alone, cp ignores attributes that it cannot set.
+    // Add `--preserve=xattr`, because with `--archive` alone, cp silently skips extended attributes that it cannot set.
     let mut copy = tool::command(&format!("cp --archive --preserve=xattr {INPUT}/. ."));
     copy.current_dir(&to);
     let is_full = |error: &io::Error| size.is_some() && error.to_string().contains("No space left on device");

@@ -1,4 +1,4 @@
-//! A volume with a size: a sparse file with ext4 in it, on a loop device.
+//! A volume with a size is a sparse file that contains an ext4 file system and is mounted through a loop device.
 //!
 //! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
 //! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
@@ -34,8 +34,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The folder in the file system that holds the data. The root folder is not used, because it contains `lost+found`, and PostgreSQL refuses
-/// a folder that is not empty.
+/// The folder that holds the data, inside the volume's file system. The root folder is not used, because it contains `lost+found`, and
+/// PostgreSQL refuses a folder that is not empty.
 pub const DATA: &str = "data";
 const BLOCK_BYTES: u32 = 4096;
 /// How long to wait for a loop device that is being detached, or for a program that works on the file.
@@ -61,7 +61,7 @@ pub(super) fn need_root() -> io::Result<()> {
     Err(io::Error::other("`size` needs root, and this node runs without it: leave out `size`, or make the cluster with `sudo`"))
 }
 
-/// Makes a volume without data. `path` must not exist yet.
+/// Creates an empty volume. `path` must not exist yet.
 pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     let spare = beside(path, SPARE);
     format(&spare, bytes)?;
@@ -100,7 +100,7 @@ fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     Ok(devices.find(|device| syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))))
 }
 
-/// Opens the file's loop device. If the file has none, attaches it to a free one.
+/// Opens the file's loop device. If there is none, first attaches the file to a free device.
 fn device_for(path: &Path) -> io::Result<File> {
     let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
     let began = Instant::now();
@@ -180,7 +180,7 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     Ok(attach(path)?.join(DATA))
 }
 
-/// If the error text says that no space is left, adds the volume's size to it.
+/// If the error text says that no space is left, adds the volume's size to the text.
 pub fn with_size(why: String, size: Option<u64>) -> String {
     match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
         Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),

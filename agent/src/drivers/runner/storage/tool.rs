@@ -20,11 +20,11 @@ pub fn command(line: &str) -> Command {
     command
 }
 
-/// Runs a program and waits for it to exit. The program gets `input` as its standard input. So if `input` is locked, the lock stays in
-/// force while the program runs, even if this process dies.
+/// Runs a program and waits for it to exit. The program gets `input` as its standard input. If `input` is locked, the lock therefore stays
+/// in force while the program runs, even if this process dies.
 ///
 /// # Errors
-/// The program is missing, or its exit code is above `fine`. The message is meant for the user.
+/// The program is missing, or its exit code is greater than the argument `fine`. The message is meant for the user.
 pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
     let name = command.get_program().display().to_string();
     let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();

@@ -45,7 +45,7 @@ use crate::{
     },
 };
 
-/// The state that all native functions share. There is one per process, and each function gets it from the data of Boa's context.
+/// The state that all native functions share. There is one per process, and it is stored in Boa's context, where each function looks it up.
 pub struct Bridge {
     pub jobs: Rc<Jobs>,
     pub line: Line,

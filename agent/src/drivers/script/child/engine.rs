@@ -42,7 +42,7 @@ pub struct Engine {
     cluster: Option<JsValue>,
 }
 
-/// The functions of `prelude.js` that only this engine uses, not scripts.
+/// The functions of `prelude.js` that this engine calls. Scripts do not use them.
 struct Prelude {
     options_of: JsFunction,
     encode: JsFunction,
@@ -62,7 +62,7 @@ pub enum Progress {
 
 impl Engine {
     /// # Errors
-    /// `prelude.js` contains a mistake. The tests would find it.
+    /// `prelude.js` has a bug (which the tests should catch).
     pub fn new(bridge: Rc<Bridge>, modules: Modules) -> JsResult<Engine> {
         let loader = Rc::new(Loader::new(modules));
         let mut context = ContextBuilder::new()
@@ -252,7 +252,7 @@ impl Engine {
         }
     }
 
-    /// Converts the result of a call to JSON. Returns null if there is no result or the host does not use it. For init(), the result is the
+    /// Converts a call's result to JSON. Returns null if there is no result or the host does not use it. For init(), the result is the
     /// options of the returned cluster, and the engine keeps the cluster itself for [`Arg::Handle`].
     ///
     /// # Errors

@@ -1,4 +1,4 @@
-//! Implements `fetch` for scripts. Each HTTP(S) request runs in its own thread, with limits for time and size.
+//! Implements `fetch` for scripts. Each HTTP(S) request runs in its own thread, with limits on time and size.
 
 use std::{io::Read, thread, time::Duration};
 

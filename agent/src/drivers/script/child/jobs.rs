@@ -132,8 +132,8 @@ impl Jobs {
 
     // ---- rejections
 
-    /// Returns the rejection reason of a promise that has no handler, if there is such a promise. Call this only after everything that
-    /// could add a handler has run. Skips the promise `own`, because the caller checks it.
+    /// If a promise was rejected and has no handler, returns the rejection reason. Call this only when no pending job could still add a
+    /// handler. Skips the promise `own`, because the caller checks it.
     pub fn take_unhandled(&self, own: Option<&JsPromise>) -> Option<JsValue> {
         self.rejections.take().into_iter().map(JsObject::upcast).find_map(|object| {
             let promise = JsPromise::from_object(object).ok()?;
@@ -167,7 +167,7 @@ fn poll_load(job: NativeAsyncJob, context: &mut Context) -> JsResult<()> {
     }
 }
 
-/// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed again.
+/// Tells [`Jobs`] about rejected promises. If a handler is added later, the promise is removed from the list of rejections.
 pub struct Hooks(pub Rc<Jobs>);
 
 impl HostHooks for Hooks {

@@ -1,5 +1,5 @@
-//! A script runs in a child process, and the parent process is called its host. This file has the child's end of the socket to the host,
-//! and the events that wake the script.
+//! A script runs in a child process, and the parent process is called its host. This module defines the child's end of the socket to the
+//! host, and the events that wake the script.
 
 use std::{cell::Cell, io, os::unix::net::UnixStream, process};
 

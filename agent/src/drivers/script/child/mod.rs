@@ -2,8 +2,8 @@
 //! and exits when it is idle.
 //!
 //! The main thread runs the script, and otherwise sleeps on a queue of [`Event`]s. A second thread reads the socket. When the host exits,
-//! that thread notices the closed socket and ends the executor, even while the script is in an endless loop. The process limits its address
-//! space and lowers its priority before it runs the first line of a script.
+//! that thread notices the closed socket and ends the executor, even while the script is in an endless loop. The executor limits its
+//! address space and lowers its priority before it runs the first line of a script.
 
 mod bindings;
 mod console;

@@ -1,7 +1,7 @@
-//! Implements `run` for scripts: runs a native program without a shell, with limits for time and output.
+//! Implements `run` for scripts: runs a native program without a shell, with limits on time and output.
 //!
-//! The program must not inherit the script's limit on address space, so we lift the limit of our own process while the program starts. The
-//! script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
+//! The program must not inherit the script's limit on address space, so we lift that limit for our own process while the program starts.
+//! The script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
 //!
 //! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the session of
 //! this process, the executor. When the parent process ends the executor, it kills the whole session. So the script's programs end with the
@@ -30,7 +30,7 @@ use crate::{
     model::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS},
 };
 
-/// poll(2) reports a pipe as writable when this many bytes fit without blocking (POSIX PIPE_BUF).
+/// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
 const PIPE_BUF: usize = 4096;
 /// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
 /// the output open.

@@ -16,7 +16,7 @@ const STACK_LINES_SHOWN: usize = 12;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub message: String,
-    /// Stack lines in the user's own files, innermost first; may be empty.
+    /// The stack lines that refer to the user's own files, innermost first; may be empty.
     pub stack: String,
 }
 
@@ -26,7 +26,7 @@ impl Trouble {
     }
 }
 
-/// The message, like `TypeError: x is not a function`, and the stack lines in the user's own files.
+/// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's own files.
 pub fn describe(error: JsError, context: &mut Context) -> Trouble {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
@@ -79,7 +79,7 @@ fn number(text: Option<&str>) -> usize {
     text.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-/// Keeps only stack lines in the user's own files, and only the innermost ones of a long stack.
+/// Keeps only the stack lines that refer to the user's own files. If there are many, keeps only the innermost ones.
 fn own_lines(stack: &str) -> String {
     let own: Vec<String> = stack
         .lines()

@@ -1,13 +1,13 @@
 //! Measures how long a script has run, and decides when that is too long. This code runs in the host, which is the parent of the child
 //! process that runs the script.
 //!
-//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. So the
-//! limits count only the time in which the script is running. The exception is `Bounds::whole`, which limits the elapsed time. The child
+//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. The limits
+//! therefore count only the time in which the script is running. The exception is `Bounds::whole`, which limits the elapsed time. The child
 //! reports when it starts to wait and when it continues. If a script runs for too long without a pause, we assume that it is in an endless
 //! loop.
 //!
 //! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting must not count as an endless loop, so we
-//! measure the CPU time of the script's process. A much longer limit in wall time covers the case that the script gets almost no CPU time.
+//! measure the CPU time of the script's process. A much longer limit in wall time covers the case where the script gets almost no CPU time.
 
 use std::time::{Duration, Instant};
 
@@ -71,7 +71,7 @@ pub struct Look {
 #[derive(Clone, Debug)]
 pub struct Clock {
     bounds: Bounds,
-    /// When the current run without a pause began; `None` while the script waits.
+    /// When the script last started or resumed running; `None` while the script waits.
     turn: Option<Look>,
     /// CPU time of all earlier runs.
     spent: Duration,
@@ -141,11 +141,11 @@ mod tests {
     #[test]
     fn waiting_for_the_host_does_not_count_and_each_limit_has_its_verdict() {
         let start = Instant::now();
-        // The script has a processor to itself: it gets CPU time whenever it runs.
+        // In this test, the script has a processor to itself: it gets CPU time whenever it runs.
         let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
         let mut clock = Clock::new(Bounds { busy: MS(100), total: MS(250), whole: Some(MS(10_000)), asking_counts: false }, at(0, 0));
         assert_eq!(clock.poll_deadline(), Some((start + MS(100), Verdict::Hung)));
-        // The script ran for 90 ms, waited an hour for the host, and ran for 90 ms again. So 70 ms of the total are left.
+        // Let the script run for 90 ms, wait an hour for the host, and run for another 90 ms. That leaves 70 ms of the total.
         clock.handle_waiting(at(90, 90));
         clock.handle_asked(true, start + MS(90));
         assert_eq!(clock.poll_deadline(), None);
@@ -165,12 +165,12 @@ mod tests {
         let start = Instant::now();
         let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
         let bounds = Bounds { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
-        // The script shares a processor with other processes, and gets a fifth of its time.
+        // First case: the script shares a processor with other processes, and gets a fifth of the CPU time.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(100, 27)));
         assert_eq!(clock.poll_deadline(), Some((start + MS(180), Verdict::Hung)));
         assert!(!clock.is_over(at(180, 43)) && clock.is_over(at(500, 107)));
-        // The script gets almost no CPU time: its process is stopped, or it is blocked and cannot report the pause.
+        // Second case: the script gets almost no CPU time. Its process is stopped, or it is blocked and cannot report the pause.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(599, 8)) && clock.is_over(at(600, 8)));
     }

@@ -32,8 +32,8 @@ impl ScriptHost {
         ScriptHost { options, executor: None, file: Some(FILE.to_owned()), declared: None, exports: None }
     }
 
-    /// Evaluates the modules and calls init() and configure(). The functions that they register replace all earlier registrations. Returns
-    /// the name of the cluster that init() returned, and everything that was declared.
+    /// Evaluates the modules and calls init() and configure(). Any functions registered during this evaluation replace all earlier ones.
+    /// Returns the name of the cluster that init() returned, and everything that was declared.
     pub async fn configure(&mut self, ops: &dyn HostOps) -> Result<(String, Declared), ScriptError> {
         let mut attempt = 0;
         loop {
@@ -68,8 +68,8 @@ impl ScriptHost {
         self.live(Target::Registered(number), args, State::Configured, ops).await.map(drop)
     }
 
-    /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js, `cluster` is a
-    /// cluster with this name and without options.
+    /// Evaluates an expression (or statements) and returns the printed value. Without a cluster.js, the expression sees a cluster that is
+    /// named by the argument `cluster` and has no options.
     pub async fn evaluate(&mut self, text: &str, cluster: &str, ops: &dyn HostOps) -> Result<String, ScriptError> {
         let target = Target::Expression { text: text.to_owned(), cluster: cluster.to_owned() };
         let needed = if self.options.modules.has(FILE) { State::Initialized } else { State::Fresh };
@@ -155,8 +155,8 @@ impl ScriptHost {
 const OTHER_REGISTRATIONS: &str = "it registered different functions than last time (every, on): \
     the script executor has restarted meanwhile, and Disco finds the functions again by their order, so this order must always be the same";
 
-/// Drops the console output while a script is evaluated again to restore its registered functions. The first evaluation has already printed
-/// the same output.
+/// Discards console output. Used when a script is evaluated again to restore its registered functions. The first evaluation has already
+/// printed the same output.
 struct Quiet<'a>(&'a dyn HostOps);
 
 impl HostOps for Quiet<'_> {

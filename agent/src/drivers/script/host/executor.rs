@@ -296,6 +296,6 @@ mod tests {
         let greeting = future::block_on(future::poll_once(executor.handshake(&start)));
         assert!(greeting.is_none() && Path::new(&process).exists());
         drop(executor);
-        assert!(!Path::new(&process).exists(), "the process still runs, or was not reaped");
+        assert!(!Path::new(&process).exists(), "the process should have been killed and reaped");
     }
 }

@@ -79,10 +79,10 @@ impl ScriptHost {
     }
 
     /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
-    /// If the hook takes the cluster as an argument, it also calls init() again. So scripts must keep their state in the cluster, not in
-    /// variables.
+    /// If the hook takes the cluster as an argument, init() is then called again too. So scripts must keep their state in the cluster, not
+    /// in variables.
     ///
-    /// Returns the hook's result as JSON; for `init`, the options of its cluster.
+    /// Returns the hook's result as JSON; for `init`, the options of the cluster that it returned.
     ///
     /// # Errors
     /// Any [`ScriptError`]. The next call then starts a new executor, except after [`ScriptError::Failed`].
@@ -130,7 +130,7 @@ impl ScriptHost {
         self.executor.as_ref().map(|executor| executor.state)
     }
 
-    /// Ends an executor that has already loaded something: an executor can load only one module graph.
+    /// Ends the executor if it has already loaded something, because an executor can load only one module graph.
     fn make_fresh(&mut self) {
         if self.state().is_some_and(|state| state != State::Fresh) {
             self.stop();
@@ -148,7 +148,7 @@ impl ScriptHost {
         if needed >= State::Initialized && self.state() == Some(State::Loaded) {
             match self.call_target(Target::Hook("init".to_owned()), Vec::new(), mode, ops).await {
                 Ok(_) => {}
-                // The executor has just exited because it was idle. The call that follows notices this too, and tries once more.
+                // The executor has just exited because it was idle. The next call notices this too, and retries once.
                 Err(Break::Idled) => {}
                 Err(Break::Error(e)) => return Err(e),
             }

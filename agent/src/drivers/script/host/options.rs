@@ -65,7 +65,7 @@ pub struct Limits {
     pub hook: Duration,
     /// The executor exits after this long without work.
     pub idle: Duration,
-    /// How many programs the script may have running through `run()` at the same time.
+    /// How many programs started with `run()` may be running at the same time.
     pub commands_max: usize,
 }
 

@@ -95,9 +95,9 @@ mod tests {
         assert_eq!(read(&json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })), Ok(None));
         let volumes = json!({ "a": { "backup": false }, "b": { "backup": { "every": "6h", "before": ["sync"], "skip": ["*.tmp"] } } });
         let read = read(&json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }));
-        let backups = read.expect("the options are valid").expect("they change something");
+        let backups = read.expect("the options are valid").expect("the options differ from the defaults");
         assert_eq!(["a", "b", "c"].map(|name| backups.of(name).every_ms), [None, Some(21_600_000), Some(86_400_000)]);
-        let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names one");
+        let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names a bucket");
         assert_eq!([path, endpoint, key], ["b/f", "https://s3.eu-west-1.amazonaws.com", "s3"]);
     }
 

@@ -122,7 +122,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Limits the number of volumes, and allows at most one replica if there is a volume. A volume is a folder on one node, and two tasks that
+/// Checks the number of volumes, and allows at most one replica if there is a volume. A volume is a folder on one node, and two tasks that
 /// write to the same database files would corrupt them.
 fn check_volumes(container: &ContainerSpec, spec: &mut ServiceSpec) -> Result<(), String> {
     let Some(volume) = container.volumes().next() else { return Ok(()) };

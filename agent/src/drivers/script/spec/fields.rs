@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::model::duration::duration_ms;
 use serde_json::{Map, Value};
 
-/// Ten years; a longer duration is a mistake.
+/// Ten years. A longer duration is assumed to be a mistake.
 const DURATION_MS_MAX: f64 = 3650.0 * 86_400_000.0;
 /// Messages show at most this much of a wrong value.
 const SHOWN_CHARS_MAX: usize = 60;
@@ -49,7 +49,7 @@ impl<'a> Fields<'a> {
 
 pub fn text(at: &str, value: &Value) -> Result<String, String> {
     match value.as_str() {
-        // The kernel ends a program's arguments and variables at a NUL (execve(2)).
+        // The kernel treats NUL as the end of an argument or environment variable (execve(2)).
         Some(text) if text.contains('\0') => Err(format!("`{at}` contains a NUL character, which a program cannot receive")),
         Some(text) => Ok(text.to_owned()),
         None => Err(format!("`{at}` must be a string, not {}", shown(value))),

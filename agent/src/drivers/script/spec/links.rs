@@ -27,8 +27,8 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
     Ok(())
 }
 
-/// Reads a list of services like `["db"]`, or a map like `{ db: "postgres" }`. With this map, a task reaches the service `postgres` under
-/// the name `db`.
+/// Reads a list of services like `["db"]`, or a map like `{ db: "postgres" }`. In the second example, a task reaches the service `postgres`
+/// under the name `db`.
 fn links(at: &str, value: &Value) -> Result<BTreeMap<String, String>, String> {
     let links = match value {
         Value::Array(_) => {

@@ -2,8 +2,8 @@
 //!
 //! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
 //! So we refuse the field, and name it in the error. We also refuse fields that only later versions support. The child process that runs
-//! the script checks each spec during the script's call, so that the error points to the script's line. The parent process then checks the
-//! spec again. Each part of a spec has its own file.
+//! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
+//! then checks the spec again. Each part of a spec has its own file.
 
 mod after;
 pub mod backups;
@@ -39,7 +39,7 @@ const KNOWN: &[&str] = &[
 const LATER: &[&str] = &[];
 
 /// # Errors
-/// A sentence that names the service, the field, and its allowed values.
+/// The spec is invalid. The message names the service, the field, and the field's allowed values.
 pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     if !service::is_new_name(name) {
         let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
@@ -54,7 +54,7 @@ pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
 }
 
 /// # Errors
-/// A sentence that says which keys are allowed.
+/// The key is invalid. The message says which keys are allowed.
 pub fn check_key(key: &str) -> Result<(), String> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
         return Err(format!("a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`", cut(&key.escape_debug().to_string())));

@@ -1,4 +1,4 @@
-//! Reads the fields that describe the process of each task of a service: its program, folder, user and environment, and how to stop it.
+//! Reads the fields that describe the process that each task runs: its program, folder, user and environment, and how to stop it.
 
 use std::collections::BTreeMap;
 

@@ -72,7 +72,7 @@ fn name(at: &str, value: &Value) -> Result<PublicName, String> {
     PublicName::parse(&text).map_err(|why| format!("`{at}` cannot be \"{}\": {why}", cut(&text)))
 }
 
-/// Accepts only the form `secret("name")`, because cluster.js must not contain the value itself.
+/// Accepts only the form `secret("name")`, because cluster.js must not contain the secret's value.
 fn secret(at: &str, value: &Value, expected: &str) -> Result<String, String> {
     if !value.is_object() {
         return Err(format!("`{at}` must be {expected}"));

@@ -58,7 +58,7 @@ fn zone(name: &str) -> Result<DeclaredZone, String> {
     Ok(DeclaredZone { name: name.to_owned(), rule })
 }
 
-/// Returns the yearly rule, which is the last line of a time zone file (RFC 9636). Returns `None` if the file has no rule. Also returns
+/// Returns the yearly rule from the last line of a time zone file (RFC 9636). Returns `None` if the file has no rule. Also returns
 /// `None` if the file lists clock changes after 2037, because this shows that the rule does not describe all changes.
 fn rule(file: &[u8]) -> Option<String> {
     // The file has two parts, each with its own header. The first part is for old programs and uses 4-byte times.

@@ -12,7 +12,7 @@ pub fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, St
     entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 
-/// A list of texts and secrets.
+/// Reads a list whose items are strings or secrets.
 pub fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()

@@ -2,9 +2,9 @@
 //!
 //! The scripts themselves run in executor processes, outside of this module. A hook is a function of a project's `cluster.js`. Hooks run
 //! one at a time, so that usually only one executor exists. If a hook takes longer than one turn (`SCRIPT_TURN_MS`), the next project's
-//! hook starts in parallel. So a script that loops or waits for minutes delays the other projects by only one turn. Questions from users
-//! (such as `disco plan`) take turns separately, see `questions.rs`. Each change that a script makes carries the term in which the script
-//! ran, so that the script of a former leader cannot change anything.
+//! hook starts in parallel. A script that loops, or waits for minutes, therefore delays the other projects by only one turn. Questions from
+//! users (such as `disco plan`) take turns separately; see `questions.rs`. Each change that a script makes carries the term in which the
+//! script ran, so that the script of a former leader cannot change anything.
 //! - `timetable.rs`: what is due in one project, and how its results are handled
 
 mod json;
@@ -29,7 +29,7 @@ pub(super) struct Scripting {
     ids: u64,
     /// The term in which the scripts run; `None` while this node does not lead or has not applied all earlier decisions.
     term: Option<u64>,
-    /// The newest event from before this term.
+    /// The id of the newest event from before this term.
     event_before: u64,
     /// One timetable for each project, in the order of `State::projects`. After this node has stopped leading, the list keeps only the
     /// projects whose `follower` hooks must still run.
@@ -149,7 +149,7 @@ impl Replica {
         result
     }
 
-    /// Calls the next hook, unless another hook's turn has not ended yet.
+    /// Calls the next hook, unless it is still another hook's turn.
     fn call_next_hook(&mut self) {
         if self.hooks_turn_ends().is_some() {
             return;
@@ -211,7 +211,7 @@ impl Replica {
         // Ignore the result of any other call, because that call was abandoned.
         let Some(at) = self.script.timetables.iter().position(is_called) else { return };
         self.with_timetable(at, |replica, timetable| replica.hook_ended(timetable, outcome));
-        // After a term, keep only projects whose `follower` hooks are not finished.
+        // Once this node has stopped leading, keep only the projects whose `follower` hooks have not finished.
         let is_done = |timetable: &Timetable| timetable.term_over.is_some() && timetable.running.is_none() && timetable.queue.is_empty();
         self.script.timetables.retain(|timetable| !is_done(timetable));
     }

@@ -110,7 +110,7 @@ impl Replica {
         self.reply(question.ticket, answer);
     }
 
-    /// The files and folders next to cluster.js that the declaration refers to, but that are missing from the modules' file list.
+    /// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.
     fn missing_files(&self, project: &Project, declared: &Declaration) -> Vec<WantedFiles> {
         let written = local_files::written(declared.services.values());
         let has_volume = |path: &str| self.state.volume(&project.full_name(&local_files::volume_name(path))).is_some();

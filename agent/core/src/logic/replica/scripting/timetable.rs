@@ -1,8 +1,8 @@
 //! Decides which calls of one project's script are due, and handles their results.
 //!
 //! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed keys
-//! call the functions that `configure` registered. If a call fails, the status shows the error. `configure`, `leader` and timers run again
-//! later.
+//! call the functions that `configure` registered. If a call fails, the status shows the error. After a failure, `configure`, `leader` and
+//! timers are retried later.
 
 use super::{Running, json};
 use crate::{
@@ -36,7 +36,8 @@ const REST_MS_MIN: u64 = 200;
 #[derive(Default)]
 pub(super) struct Timetable {
     pub project: Project,
-    /// The term in which this node led. Set only after it has stopped leading. Only the queued `follower` hooks remain to be called.
+    /// The term in which this node led. Set only after it has stopped leading. If it is set, only the queued `follower` hooks remain to be
+    /// called.
     pub term_over: Option<u64>,
     pub running: Option<Running<Hook>>,
     pub queue: VecDeque<Hook>,
@@ -49,12 +50,12 @@ pub(super) struct Timetable {
     /// The hook that caused the error in the status. The error is cleared when this hook succeeds.
     failing: Option<Hook>,
     registered: Vec<Registration>,
-    /// When each `every` timer is due next, and its consecutive failures.
+    /// When each `every` timer is due next, and how many times in a row it has failed.
     timers: BTreeMap<u32, u64>,
     timer_failures: BTreeMap<u32, u32>,
-    /// The newest event that was checked.
+    /// The id of the newest event that was checked for listeners.
     event: u64,
-    /// Watched keys, and the version of each that was last seen.
+    /// The watched keys, each with its last seen version.
     keys: BTreeMap<String, Option<u64>>,
     dropped: u64,
 }
@@ -98,7 +99,7 @@ impl Replica {
         timetable.loaded = modules;
     }
 
-    /// Queues the calls that are due now because of timers, events and keys.
+    /// Queues the calls that timers, events and changed keys have triggered.
     pub(super) fn queue_due_calls(&mut self, timetable: &mut Timetable) {
         let now = self.now.mono;
         let mut due: Vec<(u32, String)> = Vec::new();
@@ -138,7 +139,8 @@ impl Replica {
         }
     }
 
-    /// A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is dropped.
+    /// Queues a call. A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is
+    /// dropped.
     fn enqueue(&mut self, timetable: &mut Timetable, hook: Hook) {
         let running = timetable.running.iter().map(|running| &running.request);
         let is_tick = matches!(&hook, Hook::Registered { number, .. } if timetable.timers.contains_key(number));

@@ -10,7 +10,7 @@ use sigv4_ec2::{ErrorCode, Instance, Peer, Rule};
 
 impl AwsProvider {
     /// Whether AWS shows any resource of this cluster: its security group, an address, or a machine, even one that has ended.
-    /// With another account's credentials, or in another region, it shows nothing.
+    /// With another account's credentials, or in another region, AWS shows nothing.
     pub fn sees_anything(&self) -> Result<bool, ProviderError> {
         if self.group()?.is_some() || !self.addresses()?.is_empty() {
             return Ok(true);
@@ -78,8 +78,9 @@ impl AwsProvider {
         Ok(all_gone)
     }
 
-    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to them. A group
-    /// cannot be deleted while it is in use. Other kinds of resource that use a group, for example load balancers, are not found.
+    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to our groups. A
+    /// group cannot be deleted while it is in use. This function does not find other kinds of resource that use a group, such as load
+    /// balancers.
     ///
     /// # Errors
     /// A request to AWS failed.

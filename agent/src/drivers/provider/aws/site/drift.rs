@@ -105,7 +105,7 @@ fn changes(provider: &AwsProvider, parameters: &BTreeMap<String, String>) -> Res
         if !instance.tags.contains_key(tags::NAME) {
             let ordinal = tags::ordinal_of(&instance.tags).unwrap_or_default();
             let name = tags::shown(&format!("{} n{ordinal}", provider.cluster_name));
-            add(what(), "has another name than before".into(), Repair::Tag(instance.id.clone(), name));
+            add(what(), "has lost its Name tag".into(), Repair::Tag(instance.id.clone(), name));
         }
     }
     Ok(found)

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 const POLICY: &str = "disco";
 
 impl AwsProvider {
-    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If that name exists already,
-    /// compares the keys.
+    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If a key pair with that name exists already,
+    /// checks that it has the same key.
     ///
     /// # Errors
     /// The text is not a key, or a different key already has that name.
@@ -32,7 +32,7 @@ impl AwsProvider {
         }
     }
 
-    /// The cluster's key pair, if it exists. Searches with a filter, because EC2 returns an error for a name that does not exist.
+    /// The cluster's key pair, if it exists. Searches with a filter, because a lookup by name fails if the name does not exist.
     pub(super) fn key_pair(&self) -> Result<Option<sigv4_ec2::KeyPair>, ProviderError> {
         let named = sigv4_ec2::Filter::new("key-name", [self.name()]);
         let found = self.client.describe_key_pairs(&[], &[named]).map_err(|e| aws_error("look for the key pair", e))?;

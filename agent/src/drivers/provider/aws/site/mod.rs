@@ -19,7 +19,7 @@ use std::collections::BTreeMap;
 
 /// Two vCPUs and 1 GiB for about six dollars a month. Disco's own memory limits are designed for this instance type.
 pub const INSTANCE_TYPE: &str = "t4g.micro";
-/// The size that Ubuntu's images need.
+/// The disk size that Ubuntu's images need.
 pub const DISK_GIB: u32 = 8;
 const NAME_LETTERS_MAX: usize = 40;
 
@@ -92,8 +92,8 @@ impl AwsProvider {
         found.into_iter().next().ok_or_else(|| ProviderError::Answer { what: format!("there is no image {id}") })
     }
 
-    /// The newest image that the instance type can run. Chooses ARM if the type supports it or EC2 lists no architecture, and otherwise
-    /// Intel.
+    /// The newest image that the instance type can run. Chooses ARM if the type supports it, or if EC2 lists no architecture. Otherwise
+    /// chooses Intel.
     fn newest_image(&self, offered: &[Architecture], kind: &str) -> Result<Image, ProviderError> {
         let known = [Architecture::Arm64, Architecture::X86_64];
         let wanted = known.iter().find(|architecture| offered.is_empty() || offered.contains(architecture));

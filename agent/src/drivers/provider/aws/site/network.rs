@@ -48,8 +48,8 @@ impl AwsProvider {
         Ok(found.into_iter().min_by(|a, b| a.id.cmp(&b.id)))
     }
 
-    /// Returns the cluster's security group, creating it if needed, and opens the nodes' port between the nodes. A new group allows no
-    /// other inbound traffic.
+    /// Returns the cluster's security group, creating it if needed, and lets the nodes reach each other at the nodes' port. A new group
+    /// allows no other inbound traffic.
     ///
     /// `vpc`: the network for a new group; `None`: the account's default network.
     ///
@@ -136,8 +136,8 @@ impl AwsProvider {
         self.client.revoke_ingress(group, &open).map_err(|e| aws_error("close port 22", e))
     }
 
-    /// Returns the cluster's public address, allocating one if needed. A lost answer from EC2 can leave several addresses; the extra ones
-    /// are then released unless they are in use.
+    /// Returns the cluster's public address, allocating one if needed. If an answer from EC2 was lost, several addresses may have been
+    /// allocated. This function releases the extra ones unless they are in use.
     pub fn ensure_address(&self) -> Result<PublicAddress, ProviderError> {
         let mut found = self.addresses()?;
         if found.is_empty() {

@@ -38,7 +38,7 @@ impl AwsProvider {
             .ok_or_else(|| ProviderError::Answer { what: format!("this account has no security group of cluster {}", self.cluster) })
     }
 
-    /// The user to log in as on this instance. If its image was deleted, this is the user of the default image.
+    /// The user to log in as on this instance. If its image was deleted, returns the user of the default image.
     pub fn user_of(&self, id: &str) -> Result<&'static str, ProviderError> {
         let found = match self.client.describe_images(&[self.instance_of_cluster(id)?.image], &[], &[]) {
             Err(error) if error.code().is_some_and(|code| code.as_str().starts_with("InvalidAMIID.")) => Vec::new(),
@@ -47,7 +47,7 @@ impl AwsProvider {
         Ok(found.first().map_or("ubuntu", |image| login(&image.name)))
     }
 
-    /// Lets `user` log in to this instance with this public key for a minute.
+    /// For the next minute, lets `user` log in to this instance with this public key.
     pub fn send_key(&self, id: &str, user: &str, key: &str) -> Result<(), ProviderError> {
         self.client.send_ssh_public_key(id, user, key).map_err(|e| aws_error(format!("send a key to instance `{id}`"), e))
     }

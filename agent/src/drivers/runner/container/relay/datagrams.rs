@@ -27,7 +27,7 @@ pub async fn pass_on(socket: UdpSocket, target: Target, executor: &LocalExecutor
     let (socket, senders) = (Rc::new(Async::new(socket)?), Senders::default());
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
-        // An error here only reports that an earlier answer could not be delivered, so ignore it.
+        // An error here only means that an earlier answer could not be delivered, so ignore it.
         let Ok((length, sender)) = socket.recv_from(&mut buffer).await else { continue };
         let known = senders.borrow().get(&sender).cloned();
         let way = match known {

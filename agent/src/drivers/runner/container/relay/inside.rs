@@ -1,4 +1,4 @@
-//! Sets up the container's side, from inside its network namespace.
+//! Sets up the container's side of the relay, from inside the container's network namespace.
 //!
 //! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
 //! to the relay.
@@ -16,7 +16,7 @@ use std::{
 /// The container's address. All rootless containers have the same address. This causes no conflict, because their networks are not
 /// connected.
 pub const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
-/// The address of the node, and of a name server, as the container sees it.
+/// The address at which the container reaches both the node and a name server.
 pub const GATEWAY: Ipv4Addr = veth::GATEWAY;
 
 /// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the relay, because the nodes of a local

@@ -5,7 +5,7 @@
 //! another network uses it. So the relay has one thread in each of the two networks, and each thread gets the listening sockets of the
 //! other network:
 //!
-//! - The thread in the container's network accepts connections at the ports of the node, and connects them with the ports of the container.
+//! - The thread in the container's network accepts connections at the ports of the node, and forwards them to the ports of the container.
 //! - The thread in the node's network accepts all connections that the container opens to other addresses (`inside`), and makes the same
 //!   connections from the node's network.
 //!
@@ -89,10 +89,10 @@ pub fn run(order: &RelayOrder, control: &UnixStream) -> Result<Infallible, Strin
         }
     };
     thread::Builder::new().name("inside".into()).spawn(connect_inside).map_err(cannot("start a thread"))?;
-    let (connections, names) = inside.recv().unwrap_or_else(|_| Err("the relay's other thread has ended".into()))?;
+    let (connections, names) = inside.recv().unwrap_or_else(|_| Err("the relay's other thread has panicked".into()))?;
     give_up_rights()?;
     let null = File::options().read(true).write(true).open("/dev/null").map_err(cannot("open /dev/null"))?;
-    // The relay must not keep the pipe of the task's output open.
+    // Close the task's output pipe, which the relay must not keep open.
     (0..3).try_for_each(|number| syscall::replace_stdio(&null, number)).map_err(cannot("close the task's output"))?;
     control.shutdown(Shutdown::Both).map_err(cannot("report that the relay is ready"))?;
     syscall::give_back_memory();

@@ -9,7 +9,7 @@ use std::{
 
 /// The name server to use if /etc/resolv.conf lists none (resolv.conf(5)).
 const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// The port of name servers.
+/// The DNS port.
 const NAMES: u16 = 53;
 
 #[derive(Clone, Copy, Debug)]
