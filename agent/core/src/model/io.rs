@@ -180,8 +180,8 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member has answered this node's report with the addresses of all members, because it knows no leader.
-    MembersNamed(Vec<ManagerAddress>),
+    /// A member has answered this node's report with a list of all members, because it knows no leader.
+    MembersNamed(Vec<Peer>),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input

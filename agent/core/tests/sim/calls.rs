@@ -369,9 +369,8 @@ impl World {
                 self.report_ends(reporting, Some(input));
             }
             Some(Answer::Leaderless { members, .. }) => {
-                let members: Vec<ManagerAddress> = members.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).collect();
-                let own = self.machines[reporting.host].identity.node;
-                reporting.left.extend(members.iter().filter(|member| member.node != Some(own)).cloned());
+                let other_members = members.iter().filter(|peer| peer.node != reporting.report.node);
+                reporting.left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
                 self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members) });
                 self.report_goes_on(reporting);
             }

@@ -59,9 +59,9 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
         let known = way.node.is_some_and(|node| managers.contains(&node));
         match ask(peers, &report, &Visit { way: way.clone(), known }).await {
             Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
-                let members: Vec<ManagerAddress> = managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).collect();
-                left.extend(members.iter().filter(|member| member.node != Some(report.node)).cloned());
-                peers.0.replica.report(Input::MembersNamed(members));
+                let other_members = managers.iter().filter(|peer| peer.node != report.node);
+                left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
+                peers.0.replica.report(Input::MembersNamed(managers));
             }
             Ok(Input::ReportAnswered { leader: Some((leader, at)), managers, .. }) if way.node.is_none() => {
                 // If the answer names managers, the leader itself has answered. It may be reachable only at this address, and not at the

@@ -12,6 +12,9 @@ impl Replica {
     /// Sends the drivers the newest list of nodes and their keys, the leader and the CAs, if any of these changed. The drivers check
     /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
+        if self.contact.has_newer_members() && self.leader_address().is_some() {
+            self.contact.forget_newer_members();
+        }
         let access = self.access_now();
         if self.access.as_deref() != Some(&access) {
             let access = Arc::new(access);
@@ -25,7 +28,7 @@ impl Replica {
         // would refuse messages from a candidate that needs its vote.
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
             self.state.nodes.values().map(|n| (n.id, n.public_key.clone(), n.member.is_some())).collect();
-        for peer in self.contact.managers() {
+        for peer in self.contact.trusted() {
             match nodes.iter_mut().find(|(id, _, _)| *id == peer.node) {
                 Some(known) => known.2 = true,
                 None => nodes.push((peer.node, peer.public_key.clone(), true)),

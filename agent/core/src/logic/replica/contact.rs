@@ -34,6 +34,9 @@ const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 pub(super) struct Contact {
     leader: Option<(NodeId, String)>,
     managers: Vec<Peer>,
+    /// Members that another member has named, and that have no seat in this node's state. The list is cleared when this node knows a
+    /// leader again.
+    newer_members: Vec<Peer>,
     removed: Vec<NodeId>,
     authorities: Authorities,
     /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
@@ -81,7 +84,29 @@ impl Contact {
     }
 
     pub(super) fn trusts(&self, node: NodeId) -> bool {
-        self.added_by == Some(node) || self.managers.iter().any(|p| p.node == node)
+        self.added_by == Some(node) || self.trusted().any(|p| p.node == node)
+    }
+
+    /// The nodes whose Raft messages this node accepts even if they have no seat in its state.
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &Peer> {
+        self.managers.iter().chain(&self.newer_members)
+    }
+
+    /// Keeps at most `MANAGERS_MAX` members, and drops the oldest one to make room.
+    pub(super) fn add_newer_member(&mut self, member: Peer) {
+        self.newer_members.retain(|other| other.node != member.node);
+        if self.newer_members.len() >= MANAGERS_MAX {
+            self.newer_members.remove(0);
+        }
+        self.newer_members.push(member);
+    }
+
+    pub(super) fn has_newer_members(&self) -> bool {
+        !self.newer_members.is_empty()
+    }
+
+    pub(super) fn forget_newer_members(&mut self) {
+        self.newer_members = Vec::new();
     }
 
     pub(super) fn managers(&self) -> &[Peer] {
@@ -103,7 +128,7 @@ impl Contact {
     /// The node and address to which an answer to `member` must be sent. A new member has no state yet, so it uses the node that sent it
     /// messages.
     pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
-        let known = |id: NodeId| self.managers.iter().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
+        let known = |id: NodeId| self.trusted().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
         let sender = self.senders.get(&member).copied().or(self.added_by);
         sender.and_then(known).or_else(|| self.leader.clone())
     }

@@ -9,7 +9,7 @@ use super::Replica;
 use crate::model::{
     ids::NodeId,
     node::{NodeRecord, is_address},
-    query::{ManagerAddress, Peer},
+    query::Peer,
 };
 use std::collections::BTreeMap;
 
@@ -57,11 +57,16 @@ impl Replica {
         }
     }
 
-    /// Handles a list of addresses from another member that also knows no leader.
-    pub(super) fn handle_members_named(&mut self, members: Vec<ManagerAddress>) {
+    /// Handles a list of members from another member that also knows no leader.
+    ///
+    /// The list may contain members that are newer than this node's state. This node must accept their Raft messages, because such a member
+    /// may have the longest log and need this node's vote.
+    pub(super) fn handle_members_named(&mut self, members: Vec<Peer>) {
         for member in members {
-            if let Some(node) = member.node {
-                self.learn_address(node, &member.address, false);
+            self.learn_address(member.node, &member.address, false);
+            let is_new = self.state.nodes.get(&member.node).is_none_or(|node| node.member.is_none());
+            if is_new && member.node != self.config.node && self.consensus.is_some() && self.leader_address().is_none() {
+                self.contact.add_newer_member(member);
             }
         }
     }
