@@ -17,7 +17,7 @@ pub fn cores(milli: u64) -> String {
     if milli.is_multiple_of(1000) {
         (milli / 1000).to_string()
     } else {
-        format!("{:.2}", milli as f64 / 1000.0).trim_end_matches('0').to_owned()
+        format!("{}.{:03}", milli / 1000, milli % 1000).trim_end_matches('0').to_owned()
     }
 }
 

@@ -30,6 +30,7 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("promotion_and_demotion_are_swaps", include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt")),
     ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
+    ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
     ("a_removed_node_stays_out", include_str!("../raft_scripts/a_removed_node_stays_out.txt")),
 ];
 
@@ -149,6 +150,13 @@ impl Stage {
                 let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
                 group.is_some_and(|group| group.is_joint())
             }),
+            ["until", "voters", count] => {
+                let count = number(count)? as usize;
+                self.until("group of this size", |world| {
+                    let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
+                    group.is_some_and(|group| !group.is_joint() && group.voters.len() == count)
+                })
+            }
             ["expect", "rest"] => {
                 let mut missing = None;
                 self.until("rest", |world| {
@@ -163,8 +171,11 @@ impl Stage {
     }
 
     /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower` is the first running machine other than
-    /// the leader.
+    /// the leader. `n0` is the first machine, `n1` the second, and so on.
     fn who(&mut self, who: &str) -> Result<usize, String> {
+        if let Some(host) = who.strip_prefix('n') {
+            return Ok(number(host)? as usize);
+        }
         let leader = self.world.leader().ok_or("no node leads")?;
         if who == "leader" {
             self.old = Some(leader);
