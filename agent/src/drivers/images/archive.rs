@@ -128,7 +128,13 @@ impl Contents {
 
 fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, String> {
     // An image with two names appears in the list twice, so remove the duplicate.
-    choices.dedup_by_key(|choice| choice.blob.digest);
+    choices.dedup_by(|second, first| {
+        let is_same = second.blob.digest == first.blob.digest;
+        if is_same {
+            first.names.append(&mut second.names);
+        }
+        is_same
+    });
     if let [only] = &choices[..] {
         return Ok(only.blob.digest);
     }
