@@ -250,7 +250,11 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
             };
             or(refused, late()).await.expect("the refusal names the node");
         }
-        println!("refused {:?} after the status showed the removal, {:?} after the request", out.elapsed(), begun.elapsed());
+        println!(
+            "time until the refusal: {:?} since the status showed the removal, {:?} since it was requested",
+            out.elapsed(),
+            begun.elapsed()
+        );
     });
     assert_eq!(removed.ended().code(), Some(2), "a removed node must stop");
     assert!(removed.log().contains("this node was removed from the cluster"), "{}", removed.log());
@@ -292,7 +296,7 @@ fn varint(mut value: u64, out: &mut Vec<u8>) {
     out.push(value as u8);
 }
 
-/// Encodes raft-rs' `eraftpb.Message`. Its fields: msg_type 1, to 2, from 3, term 4, log_term 5, index 6, commit 8.
+/// Encodes raft-rs' `eraftpb.Message`. Field numbers: msg_type=1, to=2, from=3, term=4, log_term=5, index=6, commit=8.
 fn message(kind: u64, to: u64, from: u64, term: u64) -> Vec<u8> {
     // Every message between nodes begins with a format version.
     let mut bytes = vec![1];

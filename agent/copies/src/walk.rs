@@ -1,4 +1,4 @@
-//! One pass over the folders of a copy: reads what has changed since an earlier pass.
+//! One pass over the folders that are being backed up. It reads only what has changed since an earlier pass.
 //!
 //! The services that use the folders may be hostile, and they can be running during the pass. So all files are opened relative to their
 //! folder, and symbolic links are never followed. Otherwise a service could use a link to get any file of this machine into the copy of its
@@ -48,7 +48,8 @@ pub struct Walk<'r, 'p> {
     /// Whether this is the first pass. Later passes must split files into chunks in the same way as the first, so that they can reuse the
     /// chunks that the first pass stored.
     pub is_first: bool,
-    /// The deadline of the pause, and its time limit (for the error message). `None` if the services are not paused.
+    /// If the services are paused: when the pause must end, and how long it may last (for the error message). `None` if the services
+    /// are not paused.
     pub pause: Option<(Instant, Duration)>,
     pub counts: Counts,
 }

@@ -120,7 +120,7 @@ impl Expansion<'_> {
         }
         let operator = [":-", ":?", ":+", "-", "?", "+"].into_iter().find(|operator| rest.starts_with(operator));
         let Some(operator) = operator else {
-            return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by one of :- - :? ? :+ +"));
+            return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by `:-`, `-`, `:?`, `?`, `:+` or `+`"));
         };
         let argument = &rest[operator.len()..];
         let value = (self.value_of)(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));

@@ -80,7 +80,7 @@ fn a_cluster_comes_back_from_one_file_and_leaves_the_old_one_alone() {
     refused(&old, &["backup", file], "short", "at least 12");
     refused(&old, &["backup", image.to_str().expect("it is text")], PASSPHRASE, "is not a backup");
     let said = typed(&old, &["backup", file], PASSPHRASE);
-    assert!(said.contains("no copy in a bucket: first\n") && !notes().contains("`disco backup FILE`"), "{said}");
+    assert!(said.contains("cannot be restored: first\n") && !notes().contains("`disco backup FILE`"), "{said}");
     refused(&old, &["backup", file], "another long passphrase", "belongs to a different cluster");
     let id = opened_by_age(&path).state.cluster;
     assert!(said.contains(&format!("s3://copies/lab/{id}/cluster.age")), "{said}");

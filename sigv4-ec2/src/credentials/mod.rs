@@ -100,12 +100,13 @@ pub enum CredentialsError {
     },
     /// The profile's keys must be requested from another service or program.
     #[error(
-        "profile `{profile}` has {key}, which is not supported; `aws configure export-credentials --profile {profile} --format env` gives keys"
+        "profile `{profile}` uses the unsupported setting {key}; to get access keys, run \
+         `aws configure export-credentials --profile {profile} --format env`"
     )]
     Indirect {
         /// Its name.
         profile: String,
-        /// The setting that requires this.
+        /// The name of the unsupported setting.
         key: String,
     },
     /// A file exists but cannot be read.

@@ -1,4 +1,4 @@
-//! Tests when scheduled services run. The cases include a change of leader, a wrong clock and a lost node.
+//! Tests that scheduled services run at the right times. The cases include a change of leader, a wrong clock and a lost node.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::{

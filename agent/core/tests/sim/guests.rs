@@ -84,11 +84,11 @@ impl World {
         true
     }
 
-    /// Starts the joins of the guests that were waiting for this token.
-    pub fn guest_arrives(&mut self, token: &str) {
+    /// Starts the joins of the guests that were waiting for this token. The user has asked for a token with `uses` uses.
+    pub fn guest_arrives(&mut self, token: &str, uses: u32) {
         let Some(guest) = self.workload.guests.awaited.pop_front() else { return };
         let secret = token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();
-        self.workload.tokens.insert(secret.clone(), uses(guest));
+        self.workload.tokens.insert(secret.clone(), uses);
         match guest {
             Guest::Node(lie) => {
                 let seeds = self.hosts().iter().map(|host| self.machines[*host].present_address().clone()).collect();

@@ -283,8 +283,8 @@ impl World {
                 self.counts.add(Count::TokensMade);
                 if crate::time::expires_soon(&op) {
                     self.short_token_made(&token);
-                } else {
-                    self.guest_arrives(&token);
+                } else if let Op::TokenCreate { uses, .. } = op {
+                    self.guest_arrives(&token, uses);
                 }
                 self.workload.admin.current = None;
             }
