@@ -147,6 +147,7 @@ impl Volumes {
         self.users.retain(|number, _| after.tasks.contains_key(number));
         self.replaced.retain(|number, _| after.tasks.contains_key(number));
         if let Command::TaskStop(number) = command
+            && !self.was_planned_for_former_version(after, *number)
             && let Some(image) = new_image(after, *number)
         {
             self.replaced.entry(*number).or_insert(image);
@@ -163,6 +164,12 @@ impl Volumes {
             let taken = volumes.iter().find(|volume| used.contains(volume) && !declared.contains(volume));
             assert!(taken.is_none(), "violation: {service} gets volume {taken:?}, which task {} of {user} still uses", number.0);
         }
+    }
+
+    /// Whether the leader may have planned this task's stop just before the newest declaration, when the node had the next image.
+    fn was_planned_for_former_version(&self, state: &State, number: TaskNumber) -> bool {
+        let Some(task) = state.tasks.get(&number).filter(|_| state.stamp_ms <= self.declared_ms + PLANNED_WITHIN_MS) else { return false };
+        task.seen.ready_for.is_some_and(|version| state.services.get(&task.service).is_some_and(|service| version < service.version))
     }
 
     fn data_at_rest(&self, volume: u64) -> String {

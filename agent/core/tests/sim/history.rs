@@ -25,6 +25,8 @@ const SETTLE_MAX_MS: u64 = 90_000;
 const ABANDONED_LAUNCH_MS: u64 = 60_000;
 /// If no node leads for this long, a user starts all stopped machines.
 const LEADERLESS_MS: u64 = 8_000;
+/// After this time, the user looks for nodes that cannot find the cluster.
+const STRANDED_MS: u64 = 60_000;
 pub const LOOK_EVERY_MS: u64 = 250;
 /// Once the cluster has come to rest, any delayed changes must be complete within this time.
 const REST_WITHIN_MS: u64 = 20_000;
@@ -125,6 +127,9 @@ pub fn settle(world: &mut World) {
         world.watch_hanging();
         world.give_up_lost_data();
         world.upgrade_named_nodes();
+        if world.now > healed + STRANDED_MS {
+            world.give_seeds_to_stranded_nodes();
+        }
         let missing = world.missing();
         calm = if missing.is_none() { calm + 1 } else { 0 };
         if calm == 2 {

@@ -55,6 +55,16 @@ impl World {
         }
     }
 
+    /// A worker that was off while all its managers were replaced cannot find the cluster. The status shows the worker as lost, and the user
+    /// gives it new seeds (`docs/membership.md`).
+    pub fn give_seeds_to_stranded_nodes(&mut self) {
+        let is_stranded = |host: usize| {
+            let seeds = &self.machines[host].identity.seeds;
+            self.replica(host).is_some() && self.consensus(host).is_none() && seeds.iter().all(|seed| self.host_at(&seed.address).is_none())
+        };
+        self.network.has_moved |= self.hosts().into_iter().any(is_stranded);
+    }
+
     /// Carries out `Effect::Test`.
     pub fn test_reach(&mut self, host: usize, node: NodeId, address: String) {
         let from = Endpoint::Host(host);

@@ -13,7 +13,7 @@ use crate::{
 use disco_core::model::{
     command::{Command, Proposal},
     ids::{MemberId, NodeId, OperationId},
-    instance::{EndReason, InstanceDesired},
+    instance::{EndReason, InstanceDesired, InstanceState},
     node::{NodeState, Role},
     query::{Op, Principal, Request},
 };
@@ -48,7 +48,7 @@ pub struct Times {
     away: BTreeMap<NodeId, u64>,
     /// The time of each launch, by its log index.
     launched: BTreeMap<u64, u64>,
-    /// When the cluster last ended a machine whose node never joined.
+    /// When the cluster last abandoned a launch, because the provider never answered or the node never joined.
     pub launch_abandoned_at: u64,
     /// The total time during which there was a leader.
     led_ms: u64,
@@ -88,6 +88,9 @@ impl World {
                 }
                 Command::Join { node, .. } => {
                     self.times.away.entry(node.id).or_insert(self.now);
+                }
+                Command::InstanceSeen { id: None, state: InstanceState::Failed, problem, .. } if problem.is_empty() => {
+                    self.times.launch_abandoned_at = self.now;
                 }
                 Command::InstanceEnd { operation, why: why @ (EndReason::Lost | EndReason::NeverJoined) } => {
                     if *why == EndReason::NeverJoined {
