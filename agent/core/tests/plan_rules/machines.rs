@@ -205,3 +205,14 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     assert!(!takes(&play, NOW.mono), "node 5 must be preferred, because it joined earlier");
     assert!(takes(&play, NOW.mono + 600_000), "node 4 has reported the same size for ten minutes");
 }
+
+#[test]
+fn if_all_machines_are_ending_and_none_can_be_launched_the_leader_lets_the_others_end_first() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, LOST, Some(3))], &[1, 2, 3], &[]);
+    (1..=3).for_each(|id| play.instance(id).desired = InstanceDesired::Terminated);
+    let shrinks = |play: &Play| play.decide().contains(&joint(&[], &[], &[2, 3]));
+    play.state.settings.max_nodes = 4;
+    assert!(!shrinks(&play), "a new machine can be launched, so the voters wait for it");
+    play.state.settings.max_nodes = 3;
+    assert!(shrinks(&play), "{:?}", play.decide());
+}

@@ -38,7 +38,7 @@ const LIFE_MS: u64 = 15_000;
 /// The lifetime of certificates that are issued after the faults have ended. It is longer than any history.
 const LONG_LIFE_MS: u64 = 1_000 * 24 * 3_600_000;
 /// If a certificate must be renewed within this time, the cluster does not count as at rest, because the renewal will change its state.
-const RENEWED_SOON_MS: u64 = 45_000;
+pub const RENEWED_SOON_MS: u64 = 45_000;
 /// Much shorter than in production.
 pub const ORDER_WAITS_MS: [u64; 5] = [500, 1_000, 2_000, 3_000, 4_000];
 

@@ -3,6 +3,7 @@
 //! reached the desired state and nothing changes any more.
 
 use crate::{
+    authority::RENEWED_SOON_MS,
     containers::machines_with_data,
     counts::{Count, Counts},
     epilogue,
@@ -88,7 +89,7 @@ fn rest(world: &mut World) {
         let replica = world.replica(leader)?;
         Some((leader, world.placement(replica), replica.applied(), missing))
     };
-    let end = world.now + REST_WITHIN_MS;
+    let end = world.now + REST_WITHIN_MS + if world.options.public { RENEWED_SOON_MS } else { 0 };
     let (mut before, mut since) = (look(world), world.now);
     while world.now < since + world.options.rest_ms {
         world.run_until(world.now + LOOK_EVERY_MS);

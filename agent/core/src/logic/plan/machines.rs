@@ -139,6 +139,12 @@ pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
     only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }
 
+/// Whether all machines are ending, but there are so many of them that `max_nodes` allows no launch of a replacement.
+pub(super) fn are_all_in_the_way(input: &PlanInput) -> bool {
+    let (state, now) = (input.state, input.launches_counted_at());
+    state.machines().next().is_none() && state.launch_obstacle(now).is_some() && state.replacement_obstacle(now).is_none()
+}
+
 fn has_data(input: &PlanInput, instance: &InstanceRecord) -> bool {
     instance.node.is_some_and(|node| input.state.keeps_data(node).is_some())
 }

@@ -147,6 +147,10 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         };
         ranked.push((rank, node));
     }
+    if ranked.is_empty() && machines::are_all_in_the_way(input) {
+        // The leader remains as the only voter, so that the other machines can end and make room for a new one.
+        ranked.extend(input.state.nodes.get(&input.me).map(|leader| (2, leader)));
+    }
     let seats = (input.state.settings.managers as usize).min(ranked.len());
     let odd = if seats.is_multiple_of(2) { seats.saturating_sub(1) } else { seats };
     // Limit the number of lost voters: none in a set of one, one in a set of three, and so on. With more lost voters, the live ones would
