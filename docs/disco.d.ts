@@ -164,9 +164,11 @@ declare class Cluster {
    *  `every`: default "1d", at least "15m". `before`: a command that runs in the volume's service first. `pause`: how long the services may be
    *  paused; default "10s", at most "5m", 0: not at all. `skip`: patterns of files to leave out.
    *  `size`: the most that the volume may take, at least "16MiB" (docs/containers.md). Its node needs root. A change restarts its services.
+   *  `disk`: on AWS, an EBS volume of this size, in whole GiB, which follows its services within a zone (docs/aws.md). It cannot change, and
+   *  excludes `size` and `on_loss`.
    *  `on_loss`: default "wait". With `restore` (at least "20s"), the newest copy takes the volume's place when its node is silent for this long.
    *  Its services then stop if their node reaches no leader for two thirds of this time. */
-  volume(name: string, options: { size?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+  volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /** In configure(): where the copies of this project's volumes go; default "node". `endpoint`: default Amazon's for `region`, whose default is
    *  "us-east-1". `key`: holds ACCESS_KEY_ID:SECRET_ACCESS_KEY; default secret("s3"). `rate`: bytes a second for each copy; default "20MiB".
    *  `keep`: copies stay this long, and up to twice as long; default "60d", from "1d" to "366d". */

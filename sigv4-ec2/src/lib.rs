@@ -29,8 +29,8 @@
 //!
 //! - A call starts no new attempt after [`Client::CALL_TIME_MAX`]. Each attempt connects within 5 s and ends within 20 s.
 //! - If AWS refuses the request because of too many requests, the call tries again after random pauses that grow. If an answer is lost, the
-//!   call repeats the request, because a second delivery changes nothing. Only [`Client::allocate_address`] does not repeat in this case. A
-//!   repeated launch has the same client token.
+//!   call repeats the request, because a second delivery changes nothing. Only [`Client::allocate_address`], [`Client::attach_volume`]
+//!   and [`Client::detach_volume`] do not repeat in this case. A repeated launch has the same client token.
 //! - If this machine's clock is wrong by more than EC2 accepts, the client uses the service's time.
 //! - The size of answers and messages and the number of pages are limited. No error, `Debug` output or log contains a secret.
 //! - [`ErrorCode`] tells errors apart and keeps the service's own code: [`Error::is_not_found`],
@@ -97,6 +97,7 @@ pub use ops::{
     machines::{InstanceStatus, InstanceType, SpotPrice},
     networks::{Subnet, Vpc},
     tags::Tagged,
+    volumes::{Volume, VolumeAttachment},
 };
 pub use public_key::{PublicKey, PublicKeyError};
 pub use s3::{Objects, S3};

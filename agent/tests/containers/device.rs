@@ -14,7 +14,7 @@ use std::{
 };
 
 /// A blank disk, and its path. It exists as long as the file is open.
-fn disk() -> (File, String) {
+pub fn disk() -> (File, String) {
     let content = tempfile::tempfile().expect("a temporary file");
     content.set_len(128 << 20).expect("the disk works");
     let control = File::open("/dev/loop-control").expect("this test needs loop devices");

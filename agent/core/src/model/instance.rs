@@ -1,6 +1,9 @@
 //! A machine from a provider, before it is a node and while it is one.
 
-use super::ids::{NodeId, OperationId};
+use super::{
+    disk::DiskSite,
+    ids::{NodeId, OperationId},
+};
 use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};
 
@@ -36,6 +39,9 @@ pub struct InstanceRecord {
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
+    /// `None` as long as the cluster needs no disks (kind 7).
+    #[n(11)]
+    pub site: Option<DiskSite>,
 }
 
 /// What the provider last reported: EC2's states (DescribeInstances, `instanceState`), plus `Failed` for a refused launch.
@@ -117,6 +123,8 @@ pub struct InstanceSeen {
     pub public_address: String,
     /// The machine's memory in bytes; `None` if the provider does not report it.
     pub memory: Option<u64>,
+    /// The provider's zone; `None` if the provider has no disks.
+    pub zone: Option<String>,
 }
 
 /// Where the cluster's public address leads.
@@ -147,4 +155,6 @@ pub mod parameter {
     pub const SPOT: &str = "spot";
     /// The provider's name of the cluster's public address.
     pub const ADDRESS: &str = "address";
+    /// The zone for the machine, because a disk needs a machine there. Only the leader sets it. If it is missing, the provider chooses.
+    pub const ZONE: &str = "zone";
 }

@@ -240,6 +240,10 @@ pub struct TaskOrder {
     #[n(18)]
     #[cbor(default)]
     pub sizes: BTreeMap<u64, u64>,
+    /// The numbers of the volumes that have a disk.
+    #[n(19)]
+    #[cbor(default)]
+    pub disks: Vec<u64>,
 }
 
 /// The image of a service's next version. The node of the present task fetches it before an update stops this task.

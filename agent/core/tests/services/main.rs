@@ -3,6 +3,7 @@
 mod after;
 mod cluster;
 mod copies;
+mod disks;
 mod images;
 mod links;
 mod losses;

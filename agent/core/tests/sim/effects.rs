@@ -127,6 +127,7 @@ impl World {
             }
             Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
+            Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
             Effect::Provide { id, call } => {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));
                 self.later(self.options.cloud_ms, Event::Cloud { host, life, id, call });
@@ -270,8 +271,10 @@ impl World {
                     let hangs = |seen: &&mut InstanceSeen| silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host);
                     seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
                 }
+                self.add_zones(&mut seen);
                 Provided::Described(seen)
             }
+            ProviderCall::Disk(call) => self.disk_called(call),
             ProviderCall::Start { id } => self.start_instance(&id),
             ProviderCall::Stop { id } => self.stop_instance(&id),
             // The simulation does not use the public address.

@@ -114,6 +114,8 @@ pub struct Options {
     pub registry_ms: (u64, u64),
     /// Whether volumes have `on_loss`. Then the history ends with a fault of a node that has such a volume.
     pub on_loss: bool,
+    /// All volumes have a `disk`.
+    pub ebs: bool,
     /// Whether some services have health checks. `waits`: one of them starts after the other.
     pub health: bool,
     pub waits: bool,
@@ -158,6 +160,7 @@ impl Options {
         } else {
             options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
             options.on_loss = Rng::new(origin.seed.rotate_left(53) ^ !origin.seed).chance(200);
+            options.ebs = Rng::new(origin.seed.rotate_left(27) ^ !origin.seed).chance(200);
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
@@ -166,6 +169,11 @@ impl Options {
         // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
+        options.ebs &= options.containers && !options.on_loss;
+        if options.ebs {
+            // EC2 never reports a machine as stopped because a process hangs. `ebs.rs` does not model copies of a machine's own disk.
+            (options.hang_every_ms, options.old_disk_every_ms, options.double_every_ms) = (0, 0, 0);
+        }
         options.health &= !options.older_build;
         // The same is true for public names. Clocks that are wrong by months would let certificates expire at any time.
         options.public &= options.services && !options.older_build && options.leap == 0;
@@ -255,6 +263,7 @@ impl Options {
             registry_every_ms: 0,
             registry_ms: (0, 0),
             on_loss: false,
+            ebs: false,
             health: false,
             waits: false,
             public: false,

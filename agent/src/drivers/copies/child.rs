@@ -210,14 +210,14 @@ struct Files {
 }
 
 impl Files {
-    /// Whether a task waits to change the volume's size.
+    /// Whether a task waits to change the volume's size, or the volume's disk must leave this node.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
         if self.must_give_way() {
-            return Err(io::Error::other("the size of the volume changes"));
+            return Err(io::Error::other("the size or the node of the volume changes"));
         }
         send(&mut self.stream, &FromChild::Ask(ask))
     }

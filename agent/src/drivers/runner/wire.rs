@@ -212,6 +212,9 @@ pub enum VolumeWork {
     /// Copy the volume, or fill it with a copy. `copies::message::ChildOrder` follows, and the answers are `FromChild`.
     #[n(3)]
     Copy,
+    /// Open or close the volume's disk. A `DiskOrder` follows.
+    #[n(4)]
+    Disk,
 }
 
 /// The answer to [`Request::Volume`].

@@ -3,7 +3,7 @@
 //! A machine that should run but has stopped is started again, not replaced. `machines.rs` decides which machines should exist. The
 //! decision to launch a machine is a command in the log. Any leader may repeat the call that creates the machine, for the same operation.
 
-use super::{Call, CallKey, Decision, Found, PlanInput};
+use super::{Call, CallKey, Decision, Found, PlanInput, disks};
 use crate::model::{
     command::Command,
     ids::OperationId,
@@ -92,6 +92,7 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
         return;
     };
     match (instance.desired, instance.state) {
+        (InstanceDesired::Running, InstanceState::Stopped) if disks::delays_start(input, instance) => {}
         (InstanceDesired::Running, InstanceState::Stopped) if !input.state.destroying => call(Call::Start { operation, id }),
         (InstanceDesired::Stopped, InstanceState::Running | InstanceState::Pending) => call(Call::Stop { operation, id }),
         (InstanceDesired::Terminated, _) => {

@@ -31,12 +31,14 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
 
 /// Tells a person how to restore a volume of a lost node. Names only the first volume that has a copy; `disco volume ls` shows all.
 pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
-    input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
-        let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
-        let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
-        let age = rough(input.stamp_ms().saturating_sub(at_ms));
-        Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` goes on with it"))
-    })
+    input.state.volumes().filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none()).find_map(
+        |(name, volume)| {
+            let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
+            let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
+            let age = rough(input.stamp_ms().saturating_sub(at_ms));
+            Some(format!("the newest copy of volume {name} is {age} old, and `disco volume restore {name}` goes on with it"))
+        },
+    )
 }
 
 fn declared<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord)> {

@@ -6,9 +6,10 @@
 //! after a request for fewer nodes.
 //!
 //! Neither reason ends a machine with volumes: only a person gives up data. Such a machine is repaired, or stays as it is.
+//! Volumes with a disk do not count, because they outlive the machine. But each such volume keeps one machine in its zone.
 
 use super::{
-    Decision, PlanInput,
+    Decision, PlanInput, disks,
     instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
 };
 use crate::model::{
@@ -46,6 +47,11 @@ pub(super) fn problem(input: &PlanInput) -> Option<String> {
             keeping.len(),
             keeping.join("; ")
         ));
+    }
+    let mut may_end = input.state.machines().filter(|i| !has_data(input, i)).peekable();
+    if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
+        let remedy = "`disco volume restore NAME --to NODE` makes a disk in another zone";
+        return Some(format!("more than {desired} machines stay, because each zone with a disk needs one; {remedy}"));
     }
     let missing = missing(input);
     let why = match input.state.launch_obstacle(input.launches_counted_at()) {
@@ -96,8 +102,13 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
     let count = if refused { 1 } else { missing(input) };
+    // The next plan counts a machine in its zone, so launch only one for now.
+    let zone = disks::zone_to_launch_in(input, missing(input) == 1);
+    let count = if zone.is_some() { 1 } else { count };
     for ordinal in (input.state.next_ordinal..).take(count.min(launches_allowed(input))) {
-        decisions.push(Decision::Propose(Command::Launch { ordinal, parameters: parameters(input) }));
+        let mut parameters = parameters(input);
+        parameters.extend(zone.map(|zone| (parameter::ZONE.to_owned(), zone.to_owned())));
+        decisions.push(Decision::Propose(Command::Launch { ordinal, parameters }));
     }
 }
 
@@ -120,16 +131,25 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     let mut victims: Vec<&InstanceRecord> = input.state.machines().filter(may_end).collect();
     // A person may still want the data of a given-up volume. So machines with such data end later than others. But the machine of an absent
     // node always ends before that of a ready node.
-    let has_given_up = |i: &InstanceRecord| input.state.given_up_volumes().any(|volume| Some(volume.record.node) == i.node);
+    let given_up = || input.state.given_up_volumes().filter(|volume| input.state.disk(volume.record.number).is_none());
+    let has_given_up = |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
+    // A service is down while its disk moves.
+    let has_disk = |i: &InstanceRecord| input.state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
-    victims.sort_by_key(|i| (is_present(i), has_given_up(i), worth(input, i), u32::MAX - i.ordinal));
-    decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
+    victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));
+    let mut ending = Vec::new();
+    for victim in victims {
+        if ending.len() < too_many && !disks::is_last_in_zone(input.state, victim, &ending) {
+            ending.push(victim);
+        }
+    }
+    decisions.extend(ending.into_iter().map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
 /// Whether there are too many machines, and only the leader's own one may end, because all others have volumes. Then another node must
 /// lead.
 pub(super) fn leader_is_in_the_way(input: &PlanInput) -> bool {
-    let mut may_end = input.state.machines().filter(|i| !has_data(input, i));
+    let mut may_end = input.state.machines().filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]));
     input.has_provider && too_many(input) > 0 && may_end.next().is_some_and(|i| i.node == Some(input.me)) && may_end.next().is_none()
 }
 

@@ -24,6 +24,7 @@ impl State {
             // The lost entries may have brought a given-up volume back, so restart the time until its deletion.
             volumes.given_up.values_mut().for_each(|volume| volume.since_ms = self.stamp_ms);
             self.recover_move();
+            self.recover_disks(NUMBERS_JUMP);
         }
         for node in self.nodes.values_mut() {
             (node.member, node.seated) = (None, false);

@@ -177,7 +177,8 @@ impl State {
     /// Each volume stays on its old node, which is not in this cluster. So its services wait for the data, and never get an empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
-        (volumes.given_up, volumes.zones, volumes.moving) = Default::default();
+        // The disks belong to the old cluster, which may still use them.
+        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks) = Default::default();
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);

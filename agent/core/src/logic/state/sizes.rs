@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 impl State {
     /// The most bytes that a volume of this full name may take; `None`: it has no limit.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
-        self.backups_of(volume)?.sizes.get(volume).copied()
+        self.backups_of(volume)?.sizes.get(volume).copied().filter(|_| self.disk_of(volume).is_none())
     }
 
     /// The size limits (`size_of`) of all volumes, including those that were given up or are still being filled.

@@ -2,8 +2,11 @@
 //!
 //! Both have the same path. So a single rename switches between the two forms, and code that expects a folder cannot mistake a sized volume
 //! for an empty volume.
+//!
+//! A volume with a `disk` is on a device of its own, and has a symbolic link at that path.
 
 pub mod device;
+pub mod disk;
 mod look;
 mod paths;
 mod resize;
