@@ -3,7 +3,7 @@
 use crate::{cluster::Cluster, volumes::with};
 use disco_core::{
     logic::{
-        plan::{Call, DISK_SLOW_MS},
+        plan::{Call, CallKey, DISK_SLOW_MS},
         state::Outcome,
     },
     model::{
@@ -87,7 +87,7 @@ fn complete(cluster: &mut Cluster) -> Vec<String> {
     loop {
         cluster.settle();
         let Some(call) = calls(cluster).into_iter().find(|call| matches!(call, Call::Disk(..) | Call::OrderDisk(..))) else { return lines };
-        let disco_core::logic::plan::CallKey::Disk(number, turn) = call.key() else { panic!("{call:?}") };
+        let CallKey::Disk(number, turn) = call.key() else { panic!("{call:?}") };
         let (line, change) = match call {
             Call::Disk(_, DiskCall::Create { gib, zone, .. }) => {
                 (format!("create {gib} {zone}"), DiskChange::Created(format!("vol-{number}")))
@@ -144,7 +144,8 @@ fn a_node_gets_the_task_only_after_its_disk_is_formatted() {
 fn a_disk_follows_to_a_node_in_its_zone() {
     let closed = ["close n2", "detach i-2 closed=true"].as_slice();
     let off = ["detach i-2 closed=false"].as_slice();
-    let cases: [(fn(&mut Cluster), &[&str]); 5] = [
+    type Event = fn(&mut Cluster);
+    let cases: [(Event, &[&str]); 5] = [
         (|cluster| drop(cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true })), closed),
         (|cluster| drop(move_to(cluster, 4)), closed),
         (|cluster| machine_is(cluster, 2, InstanceState::Stopped), off),

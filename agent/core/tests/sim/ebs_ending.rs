@@ -67,7 +67,7 @@ fn disturb(world: &mut World, host: usize) {
     }
     if what == 2 {
         // The node may be cut off before it learns that its task must stop.
-        let after = world.ebs.rng.between(0, 300);
+        let after = world.ebs.rng.between(0, 900).saturating_sub(600);
         world.run_until(world.now + after);
         isolate(world);
     }
