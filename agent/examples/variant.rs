@@ -1,7 +1,7 @@
-//! Variants of `discod` for tests of upgrades, for example one that crashes.
+//! Variants of `discod` for upgrade tests, such as a variant that crashes.
 //!
-//! A test copies this program and appends [`MARK`] and the name of a variant to the file. So each copy has its own digest, and a node
-//! treats it as another program.
+//! A test copies this executable and appends [`MARK`] and the name of a variant to the file. This gives each copy its own digest, so a node
+//! treats it as a different program.
 
 use agent::{
     logic::{
@@ -38,8 +38,8 @@ fn main() -> ExitCode {
 
 fn variant() -> String {
     let mut end = Vec::new();
-    let mut file = File::open("/proc/self/exe").expect("Linux knows our program");
-    file.seek(SeekFrom::End(-64)).and_then(|_| file.read_to_end(&mut end)).expect("it is longer");
+    let mut file = File::open("/proc/self/exe").expect("/proc/self/exe is readable");
+    file.seek(SeekFrom::End(-64)).and_then(|_| file.read_to_end(&mut end)).expect("the file has at least 64 bytes");
     let end = String::from_utf8_lossy(&end).into_owned();
     end.rsplit_once(MARK).expect("a test put a mark at the end").1.trim_end().to_owned()
 }

@@ -9,14 +9,14 @@ use proto::{Channel, Spawner, v1};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// Within this time, every node that can reach a majority refuses a revoked administrator.
+/// Time limit after a revocation: by then, every node that can reach a majority must refuse the revoked administrator.
 const REVOKED_WITHIN: Duration = Duration::from_secs(5);
 
 fn code(status: &Status) -> &str {
     status.metadata().get("disco-code").map_or("", |code| code.to_str().expect("codes are ASCII"))
 }
 
-/// A leader, another manager and a worker.
+/// Starts three nodes: a leader, a node that joins with a manager token, and a worker.
 fn cluster() -> [Daemon; 3] {
     let first = Daemon::originate();
     first.until("the node leads", |status| status.leader.is_some());
@@ -33,7 +33,7 @@ fn look() -> v1::ReadRequest {
     v1::ReadRequest { stale: true, query: Some(query) }
 }
 
-/// Repeats a read until the node answers with this error code. An empty code means that the read succeeds.
+/// Repeats a read until the node answers with this error code. If `wanted` is empty, repeats the read until it succeeds.
 async fn until_told(channel: &Channel, wanted: &str) {
     let asked = async {
         loop {
@@ -44,7 +44,7 @@ async fn until_told(channel: &Channel, wanted: &str) {
             async_io::Timer::after(Duration::from_millis(20)).await;
         }
     };
-    or(asked, late()).await.unwrap_or_else(|_| panic!("{} never says `{wanted}`", channel.address()));
+    or(asked, late()).await.unwrap_or_else(|_| panic!("{} never answered `{wanted}`", channel.address()));
 }
 
 async fn late<T>() -> Result<T, Status> {
@@ -125,7 +125,7 @@ fn a_renewal_over_the_port_keeps_the_entry_and_the_last_administrator_stays() {
             let request = v1::IssueAdminRequest { csr, name: name.into(), client: 7, sequence: 1, deploy: None };
             let mut disco = node.channel(spawner, Some(shown)).admin_client();
             let first = disco.issue_admin(request.clone()).await?.into_inner();
-            // A client repeats a request whose answer got lost. It must get the same certificate again.
+            // Repeat the request, as a client would if the answer got lost. The client must get the same certificate again.
             let again = disco.issue_admin(request).await?.into_inner();
             assert_eq!((&first.name, &first.certificate), (&again.name, &again.certificate));
             Ok::<_, Status>(first)

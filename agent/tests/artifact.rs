@@ -1,4 +1,4 @@
-//! Tests how a new machine downloads `discod` from a manager with curl, as the user-data of a launched machine does.
+//! Tests downloading `discod` from a manager with curl, as the user-data script of a newly launched machine does.
 
 mod common;
 
@@ -73,7 +73,8 @@ fn peak(pid: u32) -> u64 {
     line.trim().trim_end_matches(" kB").parse::<u64>().expect("a number") * 1024
 }
 
-/// The pass for downloads that belongs to a join token. A launched machine gets both.
+/// Derives the download pass from a join token. The pass is a credential that only allows downloads. A launched machine gets both the token
+/// and the pass.
 fn pass(token: &str) -> String {
     token.parse::<JoinToken>().expect("a valid token").fetch_pass().to_string()
 }
@@ -139,7 +140,7 @@ fn many_parallel_downloads_use_little_memory() {
     let path = format!("/artifact/{}", digest.as_str());
     let machines: Vec<Machine> = (0..4).map(|_| Machine::for_cluster_of(&first)).collect();
     let pass = pass(&first.token("worker"));
-    // The first download loads the node's certificate and code into memory. So measure only the growth after this download.
+    // The first download makes the node load its certificate and code into memory. So measure only the growth after this download.
     assert_eq!(machines[0].fetch(&first.address, &path, Some(&pass)), Ok(200));
     let before = peak(first.pid());
     let fetched: Vec<_> = std::thread::scope(|scope| {

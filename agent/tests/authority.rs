@@ -1,4 +1,4 @@
-//! Tests with real daemons: the certificate authority is replaced while the cluster works.
+//! Tests with real daemons: the certificate authority is replaced while the cluster keeps running.
 
 mod common;
 
@@ -50,7 +50,8 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     assert!(nodes.iter().all(|node| trusted(node) == [old[0].clone(), new.clone()]));
     assert_ne!(new, old[0]);
 
-    // The change waits for a node that is down. A node that joins in the meantime also gets a certificate from the new authority.
+    // The replacement of the authority cannot advance while a node is down. A node that joins in the meantime also gets a certificate from
+    // the new authority.
     nodes[3].kill();
     let token = nodes[1].token("manager");
     nodes[0].write(advance("introduced")).expect("every node trusts the new authority");
@@ -73,10 +74,10 @@ fn a_new_authority_takes_over_while_nodes_write_restart_and_join() {
     until("nodes trust only the new CA", BOUND, || nodes.iter().all(|node| trusted(node) == [new.clone()]).then_some(()));
     until("each node has only its new certificate", BOUND, || nodes.iter().all(|node| certificates(node) == 1).then_some(()));
     let keyring = KeyFiles::new(&nodes[1].data()).keyring().expect("the disk works").expect("a manager has a keyring");
-    assert!(keyring.next.is_none(), "the new keys are now the keyring");
+    assert!(keyring.next.is_none(), "the new keys must have replaced the old ones in the keyring");
 
-    // Now every node starts from the files on its disk, new tokens name the new authority, and the old administrator's certificate
-    // is refused.
+    // Restart every node from the files on its disk. Then check that new tokens name the new authority, and that the administrator's old
+    // certificate is refused.
     for node in &mut nodes {
         node.kill();
     }

@@ -1,8 +1,8 @@
-//! Checks the packages that the build uses against `deny.toml`, without a network.
+//! Checks the build's dependencies against `deny.toml`, without network access.
 //!
-//! cargo-deny makes these checks and more, but must be built first. `cargo metadata` is always available, and is enough to check licences,
-//! duplicate versions and sources. Advisories need a database from the internet. So this test only checks that Cargo.lock still contains
-//! the crate of each accepted advisory.
+//! cargo-deny performs these checks and more, but that tool would have to be built first. `cargo metadata` is always available, and is
+//! enough to check licences, duplicate versions and sources. Checking security advisories would need a database from the internet. So for
+//! each advisory that `deny.toml` ignores, this test only checks that Cargo.lock still contains the affected crate.
 
 use serde::Deserialize;
 use std::{
@@ -79,7 +79,7 @@ fn policy() -> Policy {
     toml::from_str(&text).expect("deny.toml has the format of cargo-deny")
 }
 
-/// All packages that are built for the first target in the policy, including our own and build tools.
+/// All packages that are built for the policy's first target, including our own packages and build tools.
 fn packages(policy: &Policy) -> Vec<Package> {
     let mut cargo = Command::new(env!("CARGO"));
     let args = ["metadata", "--locked", "--offline", "--format-version", "1", "--filter-platform", &policy.graph.targets[0]];
@@ -90,7 +90,7 @@ fn packages(policy: &Policy) -> Vec<Package> {
     metadata.packages.into_iter().filter(|package| used.contains(&package.id)).collect()
 }
 
-/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is its old spelling of `A OR B`.
+/// Whether an SPDX expression can be satisfied with allowed licences. `A/B` is an old spelling of `A OR B`.
 fn is_allowed(expression: &str, allowed: &BTreeSet<String>) -> bool {
     let spaced = expression.replace('(', " ( ").replace(')', " ) ").replace('/', " OR ");
     let words: Vec<&str> = spaced.split_whitespace().collect();
@@ -179,7 +179,7 @@ fn every_duplicate_crate_has_a_reason_in_deny_toml() {
             unexplained.push(format!("{name} {versions:?}"));
         }
     }
-    assert!(unexplained.is_empty(), "two copies and no `skip` in deny.toml: {unexplained:#?}");
+    assert!(unexplained.is_empty(), "these crates have several versions, but no `skip` in deny.toml: {unexplained:#?}");
     assert!(skipped.is_empty(), "deny.toml skips crates that the build no longer uses: {skipped:?}");
 }
 

@@ -1,4 +1,4 @@
-//! Tests how nodes form a cluster, with nothing but their config files.
+//! Tests how nodes form a cluster when they are given only their config files.
 
 mod common;
 
@@ -8,8 +8,8 @@ use common::{BOUND, Daemon, until};
 use proto::v1;
 use std::{fs, net::TcpListener, path::Path};
 
-/// Number of attempts to find a cluster. There is at least half a second between two attempts, so all of them together take several times
-/// `originate_after`.
+/// How many attempts to find a cluster the test waits for. The attempts are at least half a second apart, so together they
+/// take several times as long as `originate_after`.
 const LOOKS: usize = 8;
 
 fn bake(folder: &Path) {
@@ -48,7 +48,7 @@ fn three_nodes_of_one_image_that_start_together_form_one_cluster() {
     let leader = nodes.iter().find(|node| node.status().is_ok_and(|status| whole(&status))).expect("the status was read above");
     let lowest =
         leader.status().expect("the leader answers").nodes.into_iter().min_by(|a, b| a.id.cmp(&b.id)).expect("the cluster has three nodes");
-    assert!(lowest.leader, "the node with the lowest id created the cluster");
+    assert!(lowest.leader, "the node with the lowest id must create the cluster");
 
     // The other nodes joined as workers. Promote them by hand.
     let workers: Vec<String> = leader.status().expect("the leader answers").nodes.into_iter().filter(|n| !n.leader).map(|n| n.id).collect();
@@ -78,7 +78,8 @@ fn a_node_of_an_image_joins_an_existing_cluster_instead_of_creating_one() {
     assert_eq!(lost.ended().code(), Some(2));
     assert!(lost.log().contains("each has a certificate of another CA"), "{}", lost.log());
 
-    // If one seed belongs to the node's own cluster, the node joins this cluster. If no seed answers, the node creates the cluster.
+    // Seeds are the addresses at which a node looks for its cluster. If no seed answers, the node creates the cluster. If one seed belongs
+    // to the node's own cluster, the node joins that cluster.
     let first = baked(&[&common::address()]);
     first.until("the node creates the cluster", |status| status.leader.is_some());
     let _second = baked(&[&others.address, &first.address]);
@@ -135,7 +136,7 @@ fn a_node_waits_for_a_cluster_without_a_majority_and_creates_no_second_one() {
     nodes[1].kill();
     nodes[2].kill();
 
-    // This seed never answers. The test uses it to count how often the node looks for a cluster.
+    // This listener is a seed that never answers. The test uses it to count how often the node looks for a cluster.
     let counter = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let seeds = [nodes[0].address.clone(), counter.local_addr().expect("the socket is bound").to_string()];
     let mut late =

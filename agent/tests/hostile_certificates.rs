@@ -1,5 +1,5 @@
-//! Attacks with certificates that give no access: another cluster's, an expired one, a worker's, a removed node's. Also managers that send
-//! messages in the name of another manager.
+//! Tests attacks with certificates that must not give access: expired certificates, and certificates that belong to another cluster, a
+//! worker or a removed node. Also tests managers that send messages in the name of another manager.
 
 mod common;
 
@@ -65,7 +65,7 @@ fn certificates_of_other_clusters_and_expired_ones_are_refused() {
             "a known node with another key",
             Intruder::node(&ours, me, now_ms()),
             after_tls,
-            "shows another key than the one in the cluster's list",
+            "presents a different key than the one in the cluster's list",
         ),
         ("no certificate", Intruder::stranger(), after_tls, "this request needs a certificate of this cluster"),
     ];
@@ -106,7 +106,8 @@ fn a_worker_can_report_only_for_itself() {
         common::block_on(async |spawner| {
             let channel = thief.channel(&spawner, &target.address);
             let (mut disco, mut peer) = (channel.admin_client(), channel.peer_client());
-            // A worker knows only the managers. So it refuses even its own certificate.
+            // The only nodes that a worker knows are the managers. So the worker treats this caller as an unknown node, even though the
+            // caller presents the worker's own certificate.
             let (code, words) = match target.address == first.address {
                 true => (Code::PermissionDenied, "is a worker; only"),
                 false => (Code::Unauthenticated, "is not a node of this cluster"),
@@ -133,7 +134,7 @@ fn a_worker_can_report_only_for_itself() {
             assert_refused(peer.report(report(&me, address)).await, Code::InvalidArgument, &["address"]);
         }
         let stolen = v1::RenewRequest { csr: agent::drivers::pki::new_csr(&agent::drivers::pki::new_key()).expect("a valid key") };
-        assert_refused(peer.renew(stolen).await, Code::InvalidArgument, &["another key than the caller's"]);
+        assert_refused(peer.renew(stolen).await, Code::InvalidArgument, &["a different key than the caller's"]);
     });
     assert_eq!((first.picture(), first.member().term), before);
     assert_eq!(first.value("a").expect("the leader answers").as_deref(), Some("1"));
@@ -148,7 +149,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
     let before = (first.picture(), first.member().term);
     let member = |name: &str| status.nodes.iter().find(|node| node.name == name).expect("the node has joined").member;
     let thief = Intruder::posing_as(&third);
-    // Messages that would remove the leader from its role or rewrite its log, in the name of each other member.
+    // Forge messages that would depose the leader or rewrite its log. Send them in the name of each of the other members.
     let forged = |from: u64| [vote(1, from, 1000), heartbeat(1, from, 1000), append(1, from, 1000)];
     let batch = |messages: Vec<Vec<u8>>| v1::RaftBatch { messages, to_member: 1, ..Default::default() };
     common::block_on(async |spawner| {
@@ -183,7 +184,7 @@ fn a_manager_cannot_pose_as_another_or_exceed_the_message_limits() {
     });
     first.until_it_says("is not member");
     first.set("still", "writes").expect("the leader still accepts writes");
-    assert_eq!(first.member().term, before.1, "the leader and the term are the same");
+    assert_eq!(first.member().term, before.1, "the leader and the term must not change");
     assert_eq!(first.status().expect("the leader answers").voters, status.voters);
     assert!(!first.log().contains("panicked"));
     drop(second);
@@ -207,7 +208,7 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         let watch = v1::ReadRequest { stale: true, query: Some(v1::read_request::Query::Status(v1::StatusQuery {})) };
         let mut watching = channels[0].admin_client().watch(watch).await.expect("a manager may watch").into_inner();
         watching.message().await.expect("a manager may watch").expect("the first view");
-        // A stream that has sent one message and then nothing more.
+        // Open streams that send one message and then stay silent.
         let open = channels.each_ref().map(|channel| {
             let (say, said) = smol::channel::bounded(1);
             say.try_send(v1::RaftBatch { messages: vec![], to_member: 1, ..Default::default() }).expect("the queue has space");
@@ -220,7 +221,8 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         first.until("the removed node is no longer listed", |status| status.nodes.len() == 2);
         let out = Instant::now();
         for (say, stream) in open {
-            // The refusal may come while the node is no longer a manager but still in the node list, so only its id is certain.
+            // The wording of the refusal depends on timing, because for a moment the node is no longer a manager but is still in the node
+            // list. So check only that the message contains the node's id.
             let ended = or(stream, late()).await.expect_err("a removed sender is refused");
             assert!(ended.code() != Code::DeadlineExceeded && ended.message().contains(&id), "{ended}");
             drop(say);
@@ -250,16 +252,17 @@ fn a_removed_node_is_refused_everywhere_within_5_s_also_on_open_streams() {
         }
         println!("refused {:?} after the status showed the removal, {:?} after the request", out.elapsed(), begun.elapsed());
     });
-    assert_eq!(removed.ended().code(), Some(2), "a removed node stops");
+    assert_eq!(removed.ended().code(), Some(2), "a removed node must stop");
     assert!(removed.log().contains("this node was removed from the cluster"), "{}", removed.log());
     removed.start();
-    assert_eq!(removed.ended().code(), Some(2), "a removed node stops again after a restart");
+    assert_eq!(removed.ended().code(), Some(2), "a removed node must stop again after a restart");
     let said = removed.log();
     assert!(said.matches("error: this node was removed from the cluster").count() == 2, "{said}");
     assert_eq!(first.status().expect("the leader answers").nodes.len(), 2);
 }
 
-/// Waits until the node accepts this caller as a manager. Only then does it refuse the request because of the missing keyring.
+/// Waits until the node accepts this caller as a manager. To find out, the function sends a request without a keyring. The node
+/// complains about the keyring only if it has accepted the caller.
 async fn manager_is_known_at(channel: &proto::Channel) {
     let known = async {
         while channel
@@ -291,7 +294,7 @@ fn varint(mut value: u64, out: &mut Vec<u8>) {
 
 /// Encodes raft-rs' `eraftpb.Message`. Its fields: msg_type 1, to 2, from 3, term 4, log_term 5, index 6, commit 8.
 fn message(kind: u64, to: u64, from: u64, term: u64) -> Vec<u8> {
-    // All data that nodes exchange begins with its version.
+    // Every message between nodes begins with a format version.
     let mut bytes = vec![1];
     for (field, value) in [(1, kind), (2, to), (3, from), (4, term), (5, term), (6, 1 << 40), (8, 1 << 40)] {
         varint(field << 3, &mut bytes);

@@ -1,5 +1,5 @@
-//! Data directories with damaged, missing or foreign files, and full disks. The daemon names the file and what is wrong with it, changes
-//! nothing, and never continues with an empty store.
+//! Tests full disks, and data directories with damaged, missing or foreign files. The daemon must name the file and say what is wrong with
+//! it. The daemon must change nothing, and must never continue with an empty store.
 
 mod common;
 
@@ -16,7 +16,7 @@ use std::{
     process::{Command, Stdio},
 };
 
-/// Names and contents of all files, except for the lock: it holds the process id of the last daemon that was started.
+/// Names and contents of all files, except the lock file. That file changes at each start, because it holds the daemon's process id.
 fn files(folder: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let entries = fs::read_dir(folder).expect("the data directory exists").map(|entry| entry.expect("readable").path());
     let plain = entries.filter(|path| path.is_file() && !path.ends_with("lock"));
@@ -41,7 +41,7 @@ enum Harm {
     Random(usize),
     Empty,
     Folder,
-    /// Replaces the content with an undamaged file that does not fit this node.
+    /// Replaces the content with valid content that does not belong to this node.
     Other(Vec<u8>),
 }
 
@@ -113,7 +113,8 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     for (number, (name, harm, words)) in table.iter().enumerate() {
         let path = node.data().join(name);
         harm.hurt(&path);
-        // To learn whether there should be a keyring, the daemon has to open the store, and redb writes to every file it opens.
+        // If the keyring is damaged, allow the store to change. The daemon has to open the store to learn whether there should be a
+        // keyring, and the database library redb writes to every file that it opens.
         let opened = *name == "keyring";
         let untouched = || {
             let mut files = files(&node.data());
@@ -132,7 +133,7 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
             "row {number}, {name}: `{words}` is not in: {said}"
         );
         let is_store = *name == "store.redb" && said.contains("hint: ");
-        assert!(!is_store || said.contains("hint: do not use an older copy"), "row {number}: an old store could lose writes: {said}");
+        assert!(!is_store || said.contains("hint: do not use an older copy"), "row {number}: the hint lacks the warning: {said}");
         assert!(!said.contains("panicked") && said.chars().all(|c| c == '\n' || !c.is_control()), "row {number}: {said:?}");
         assert!(untouched() == hurt, "row {number}, {name}: a file was changed or created");
         if matches!(harm, Harm::Folder) {
@@ -142,7 +143,7 @@ fn a_damaged_or_missing_file_is_reported_and_not_replaced() {
     }
     node.start();
     node.until("the node leads again", |status| status.leader.is_some());
-    assert_eq!(node.picture(), before, "the test has restored every file");
+    assert_eq!(node.picture(), before, "the state must be unchanged after all files are restored");
 }
 
 #[test]
@@ -164,7 +165,7 @@ fn a_flipped_byte_in_the_store_is_detected_or_has_no_effect() {
         fs::write(&path, &bytes).expect("this test made the file");
         node.start();
         // Either the daemon reports that the store is damaged, or it continues with its old state.
-        let back = until("an end or a leader", common::BOUND, || {
+        let back = until("the daemon to exit or to lead", common::BOUND, || {
             if !node.is_running() {
                 return Some(false);
             }
@@ -190,7 +191,7 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     let disk = Disk::make(&poor.data());
     poor.start();
     first.until("three voters", |status| status.voters.len() == 3 && status.nodes.iter().all(|node| node.state == "ready"));
-    // Values that a small disk has no room for: each is stored in the log and again in snapshots.
+    // Write large values, so that the node soon needs more disk space. Each value is stored in the log and again in snapshots.
     let value = "x".repeat(60_000);
     let hog = disk.fill();
     until("the node with the full disk to stop", common::BOUND * 2, || {
@@ -205,7 +206,7 @@ fn a_node_with_a_full_disk_stops_and_restarts_when_there_is_space() {
     first
         .until("the node with the full disk is lost", |status| status.nodes.iter().any(|node| node.name == "poor" && node.state == "lost"));
 
-    // The disk has room again. The node must come back with everything it had.
+    // Free the disk space again. The node must come back with all its data.
     drop(hog);
     poor.start();
     first.until("the node with the full disk is ready again", |status| {
@@ -244,11 +245,11 @@ impl Disk {
     fn make(folder: &Path) -> Disk {
         fs::create_dir_all(folder).expect("the disk works");
         let mount = Command::new("mount").args(["-t", "tmpfs", "-o", Disk::SIZE, "tmpfs"]).arg(folder).stderr(Stdio::null()).status();
-        assert!(mount.is_ok_and(|status| status.success()), "mount");
+        assert!(mount.is_ok_and(|status| status.success()), "cannot mount the tmpfs");
         Disk { folder: folder.to_owned() }
     }
 
-    /// Takes all free space until the returned value is dropped.
+    /// Fills the disk. Dropping the returned value frees the space again.
     fn fill(&self) -> Hog {
         let path = self.folder.join("hog");
         let mut file = fs::File::create(&path).expect("the disk works");
@@ -259,7 +260,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Use a lazy umount(8): a process that still uses the disk can do so until the process ends.
+        // Use a lazy umount(8): a process that is still using the disk can keep using it until it exits.
         let _ = Command::new("umount").arg("-l").arg(&self.folder).status();
     }
 }

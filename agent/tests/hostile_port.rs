@@ -1,4 +1,4 @@
-//! Attacks on a node's port that need no certificate: random bytes, plain HTTP, and many connections.
+//! Tests attacks on a node's port that need no certificate: random bytes, plain HTTP, and many connections.
 
 mod common;
 
@@ -20,8 +20,8 @@ use std::{
 };
 use tonic::Code;
 
-/// How much the daemon's memory may grow under many connections. The test build needs more memory than the release, but its memory does not
-/// grow more.
+/// How much the daemon's memory may grow under many connections. The test build has a higher baseline than the release build, but its
+/// growth is no larger.
 const GROWTH_KIB_MAX: u64 = 4 * 1024;
 /// New connections per second in a flood.
 const FLOOD_PER_SECOND: u32 = 600;
@@ -32,7 +32,7 @@ fn leader() -> Daemon {
     first
 }
 
-/// Resident memory without file pages.
+/// The node's resident memory in KiB, excluding file-backed pages.
 fn anonymous_kib(node: &Daemon) -> u64 {
     let status = fs::read_to_string(format!("/proc/{}/status", node.pid())).expect("the process runs");
     let line = status.lines().find_map(|line| line.strip_prefix("RssAnon:")).expect("the kernel reports the size");
@@ -49,7 +49,7 @@ fn connect(node: &Daemon) -> TcpStream {
 fn closed_with(stream: &mut TcpStream) -> Vec<u8> {
     let mut answer = Vec::new();
     match stream.read_to_end(&mut answer) {
-        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => panic!("the node keeps the connection open"),
+        Err(error) if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) => panic!("the connection was not closed"),
         _ => answer,
     }
 }
@@ -85,7 +85,7 @@ fn invalid_data_and_plain_http_are_closed_without_harm() {
         let _ = stream.write_all(&bytes);
         let _ = stream.shutdown(std::net::Shutdown::Write);
         let answer = closed_with(&mut stream);
-        assert!(!answer.starts_with(b"HTTP") && answer.len() < 1024, "{what} is answered {answer:?}");
+        assert!(!answer.starts_with(b"HTTP") && answer.len() < 1024, "unexpected answer to {what}: {answer:?}");
     }
     admin_gets_through(&node, &admin);
     assert_eq!(node.picture(), before);
@@ -102,7 +102,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     let silent: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     admin_gets_through(&node, &admin);
 
-    // Now as many connections that send the first byte of a TLS handshake, and then nothing.
+    // Now open another 200 connections. Each sends the first byte of a TLS handshake and then stays silent.
     let mut slow: Vec<TcpStream> = (0..200).map(|_| connect(&node)).collect();
     for stream in &mut slow {
         // The node may have closed this connection already, to make room for a later one.
@@ -110,10 +110,10 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
     }
     admin_gets_through(&node, &admin);
 
-    // Now callers without a certificate that finish the TLS handshake and then send nothing.
+    // Now add callers that have no certificate. They finish the TLS handshake and then send nothing.
     let tls = Intruder::stranger().tls();
     let strangers: Vec<_> = (0..200).filter_map(|_| shaken(connect(&node), tls.clone())).collect();
-    assert!(strangers.len() > 100, "only {} got to the end of the handshake", strangers.len());
+    assert!(strangers.len() > 100, "only {} callers completed the handshake", strangers.len());
     admin_gets_through(&node, &admin);
     let grown = anonymous_kib(&node).saturating_sub(before);
     assert!(grown < GROWTH_KIB_MAX, "grew by {grown} KiB");
@@ -125,7 +125,7 @@ fn two_hundred_idle_connections_do_not_block_administrators_and_use_little_memor
 fn sixty_unknown_callers_with_as_many_requests_as_allowed_use_little_memory() {
     let node = leader();
     let before = anonymous_kib(&node);
-    // A join request that is almost as large as allowed, with headers that are as long as allowed.
+    // Build a join request whose body and headers are both close to their size limits.
     let large = || {
         let labels = (0..15).map(|n| (n.to_string(), "x".repeat(1000))).collect();
         let mut request = tonic::Request::new(v1::JoinRequest { labels, ..Default::default() });
@@ -193,12 +193,12 @@ fn an_administrator_can_connect_during_a_flood_from_another_address() {
     let far = Relay::coming_from([127, 0, 0, 3].into(), &node.address);
     far.delay(50);
     let hello = client_hello();
-    // First connections that send nothing, then connections that begin a handshake and never finish it.
+    // Flood the node twice: first with connections that send nothing, then with connections that begin a handshake and never finish it.
     for greeting in [&[][..], &hello] {
         let over = AtomicBool::new(false);
         std::thread::scope(|scope| {
             scope.spawn(|| flood([127, 0, 0, 2].into(), &node.address, greeting, &over));
-            // Wait until the flood has taken all places for new connections.
+            // Wait until the flood has filled all of the node's slots for new connections.
             std::thread::sleep(Duration::from_secs(1));
             let asked: Vec<_> = (0..5).map(|_| admin.asks(&far.address)).collect();
             over.store(true, Ordering::Relaxed);
@@ -214,7 +214,7 @@ fn a_handshake_that_never_ends_is_closed() {
     let node = leader();
     let begun = Instant::now();
     let mut slow: Vec<TcpStream> = (0..10).map(|_| connect(&node)).collect();
-    // Send single bytes: the time limit is for the whole handshake, not for the pause between two bytes.
+    // Keep sending single bytes, to check that the time limit covers the whole handshake and not just the pause between two bytes.
     let mut open = slow.len();
     until("the node to close all unfinished handshakes", common::BOUND, || {
         slow.retain_mut(|stream| {
@@ -243,7 +243,7 @@ fn a_node_that_the_cluster_does_not_know_cannot_use_up_the_connections_of_member
         for _ in 0..100 {
             let channel = nobody.channel(&spawner, &node.address);
             // The authority signed this certificate, and the caller has sent a request. But the cluster does not know the caller, so the
-            // connection must not get a place for known callers.
+            // connection must not get one of the slots that are reserved for known callers.
             let refused = channel.admin_client().read(v1::ReadRequest::default()).await;
             assert_refused(refused, Code::Unauthenticated, &["is not a node of this cluster"]);
             kept.push(channel);

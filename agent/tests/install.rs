@@ -1,4 +1,4 @@
-//! Tests the files with which people install Disco without Rust: the archives that `scripts/release` makes, and `install.sh`.
+//! Tests installing Disco without a Rust toolchain, using `install.sh` and the archives that `scripts/release` makes.
 //!
 //! The programs in these archives are shell scripts, so that nothing has to be built. Everything else is as in a real release.
 
@@ -44,7 +44,7 @@ fn write_program(path: &Path, command: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// A copy of the release, and a folder with older programs.
+/// A simulated machine. It has a copy of the release, and a `bin` folder with older programs.
 struct Machine {
     folder: TempDir,
 }
@@ -72,7 +72,8 @@ impl Machine {
         self.path("release").join(format!("disco-{}-linux-{ARCH}.tar.gz", env!("CARGO_PKG_VERSION")))
     }
 
-    /// `sh install.sh --to bin`. Root runs it without privileges, so that permissions count.
+    /// Returns the command `sh install.sh --to bin`. If the test runs as root, the command drops all capabilities, so that file permissions
+    /// apply to it.
     fn install(&self) -> Command {
         let mut command = Command::new(if effective_uid() == 0 { "setpriv" } else { "env" });
         if effective_uid() == 0 {
@@ -83,7 +84,7 @@ impl Machine {
         command
     }
 
-    /// What the installed programs print, and the number of other files in their folder.
+    /// Returns the output of the installed programs, and the number of other files in their folder.
     fn programs(&self) -> (String, usize) {
         let said = ["disco", "discod"].map(|program| Command::new(self.path("bin").join(program)).output().unwrap().stdout);
         (String::from_utf8(said.concat()).unwrap(), fs::read_dir(self.path("bin")).unwrap().count() - said.len())
@@ -147,11 +148,11 @@ fn a_release_replaces_older_programs_from_a_folder_and_from_a_url() {
     let path = format!("{}:{}", machine.path("bin").display(), std::env::var("PATH").unwrap());
     let said = machine.install().args(["--from", &url]).env("PATH", path).output().unwrap();
     assert!(said.status.success(), "{}", String::from_utf8_lossy(&said.stderr));
-    assert_eq!(said.stdout.iter().filter(|byte| **byte == b'\n').count(), 1, "a successful installation prints no hint");
+    assert_eq!(said.stdout.iter().filter(|byte| **byte == b'\n').count(), 1, "a successful installation must print no hint");
     assert_eq!(machine.programs(), ("disco new\ndiscod new\n".into(), 0));
 }
 
-/// Each case damages the release or the machine, and names the error that a person must see.
+/// Each test case damages the release or the machine, and names the error that the user must see.
 #[test]
 fn a_refused_release_leaves_the_old_programs() {
     type Damage = fn(&Machine, &mut Command);
@@ -211,7 +212,7 @@ fn a_refused_release_leaves_the_old_programs() {
     }
 }
 
-/// Lets the command find only these programs, and the programs that it needs before it checks for these.
+/// Restricts the command's PATH to `tools`, plus the few programs that are needed before the installer checks for missing tools.
 fn only_tools(machine: &Machine, command: &mut Command, tools: &[&str]) {
     fs::create_dir(machine.path("tools")).unwrap();
     for tool in ["setpriv", "env", "dirname", "id", "uname"].iter().chain(tools) {
@@ -221,7 +222,7 @@ fn only_tools(machine: &Machine, command: &mut Command, tools: &[&str]) {
     command.env("PATH", machine.path("tools"));
 }
 
-/// Another user may have put programs into the folder in which a person pipes the installer into a shell.
+/// When the installer is piped into a shell, it must not trust the current folder, because another user may have put programs there.
 #[test]
 fn a_piped_installer_takes_nothing_from_the_current_folder() {
     let machine = Machine::new();

@@ -1,4 +1,4 @@
-//! Tests the links between nodes over real sockets and TLS. The tests take the place of the replicas.
+//! Tests the connections between nodes over real sockets and TLS. The test code stands in for the `Replica` of each node.
 
 use agent::{
     drivers::{
@@ -77,7 +77,7 @@ impl End {
         End { node, key, trust, replica, inbox, peers, runtime, keyring, tasks, _folder: folder }
     }
 
-    /// Serves this node's API until the returned task is dropped. `manager` says whether the caller is known as a manager.
+    /// Serves this node's API until the returned task is dropped. `manager` says whether this node regards `caller` as a manager.
     fn serve(&self, spawner: &Spawner, at: SocketAddr, caller: &End, manager: bool) -> (SocketAddr, smol::Task<()>) {
         let callers = CallerVerifier::new(ClusterId(1), self.trust.clone(), 0);
         let folder = self._folder.path().to_owned();
@@ -146,7 +146,7 @@ impl End {
     }
 }
 
-/// Runs a test with two nodes of one cluster. They stop at its end.
+/// Runs a test with two nodes of one cluster. The nodes stop when the test ends.
 fn play(play: impl AsyncFnOnce(Spawner, End, End)) {
     let authority = Authority::create(ClusterId(1), 1_700_000_000_000);
     let executor = Arc::new(smol::Executor::new());
@@ -167,7 +167,7 @@ fn messages_arrive_in_order_and_with_the_sender_from_the_certificate() {
             here.peers.send(there.node, &address.to_string(), SEAT, vec![vec![number], vec![number, number]], Clocks::default());
         }
         for number in 0..5u8 {
-            let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("messages were sent") };
+            let Input::Raft { from, to, messages, .. } = there.heard().await else { panic!("expected Raft messages") };
             assert_eq!((from, to, messages), (here.node, SEAT, vec![vec![number], vec![number, number]]));
         }
     });
@@ -179,9 +179,9 @@ fn a_snapshot_arrives_complete() {
         let (address, _serving) = there.serve(&spawner, any_port(), &here, true);
         let sent: Arc<Vec<u8>> = Arc::new((0..3_000_001u32).map(|i| (i % 251) as u8).collect());
         here.peers.send_snapshot(there.node, &address.to_string(), SEAT, b"head".to_vec(), sent.clone());
-        let Input::Snapshot { from, to, message, data } = there.heard().await else { panic!("a snapshot was sent") };
+        let Input::Snapshot { from, to, message, data } = there.heard().await else { panic!("expected a snapshot") };
         assert_eq!((from, to, message.as_slice()), (here.node, SEAT, b"head".as_slice()));
-        assert!(data == *sent, "the bytes are the same");
+        assert!(data == *sent, "the snapshot must arrive unchanged");
         assert!(matches!(here.heard().await, Input::SnapshotSent { to: SEAT, ok: true }));
     });
 }
@@ -210,7 +210,7 @@ async fn cuttable(at: SocketAddr, behind: SocketAddr, spawner: &Spawner) -> (Soc
         let far = smol::net::TcpStream::connect(behind).await.expect("the target listens");
         let there = smol::io::copy(near.clone(), far.clone());
         let back = smol::io::copy(far, near);
-        // The test checks how the two ends notice the end of the connection.
+        // Ignore the result. The test only checks how the two nodes notice that the connection is closed.
         let _ = there.or(back).await;
     };
     (address, spawner.0.spawn(pass))
@@ -260,7 +260,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
         labels: Default::default(),
         unreached: vec![],
     };
-    // An answer in which `there` says that it leads.
+    // An answer in which the node `there` claims to be the leader.
     let leads = |there: &End, address: &str| Answer::Reported {
         log: Default::default(),
         leader: there.node,
@@ -283,8 +283,8 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
             }
         };
         let reporting = async {
-            // The first connection goes to a seed, which may be any node. The second goes to a node that this node knows as a manager, and
-            // the third to a seed that is a manager.
+            // Report three times: to an unknown node that is not a manager, to a node that is already known as a manager, and to an unknown
+            // node that proves that it is a manager. The reporter must believe only the last two answers.
             let ways = [
                 ManagerAddress::unknown(address.clone()),
                 ManagerAddress::to(there.node, address.clone()),
@@ -298,7 +298,7 @@ fn a_node_reports_only_to_managers_even_if_another_node_claims_to_lead() {
                 if believed {
                     assert!(matches!(here.heard().await, Input::LogSeen(node, _) if node == there.node));
                 }
-                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("a report is answered") };
+                let Input::ReportAnswered { leader, managers, .. } = here.heard().await else { panic!("expected a report answer") };
                 assert_eq!(
                     (leader.map(|(node, _)| node), managers.len()),
                     (believed.then_some(there.node), usize::from(believed)),
@@ -335,7 +335,7 @@ fn a_slow_peer_uses_a_queue_of_limited_size() {
         let mut dropped = 0;
         let mut sent = 0;
         while dropped == 0 {
-            assert!(sent < 1000, "64 MB were queued for a peer that takes nothing");
+            assert!(sent < 1000, "64 MB were queued for a peer that reads nothing");
             here.peers.send(there.node, &address, SEAT, vec![vec![0; 64 * 1024]], Clocks::default());
             sent += 1;
             smol::future::yield_now().await;
@@ -465,8 +465,8 @@ fn logs_of_all_nodes_are_merged_and_a_missing_node_is_reported_in_a_line() {
             let expected =
                 [line("web.1", &ours, "one"), line("web.2", &theirs, "two"), line("web.4", &ours, "three"), line("web.4", &ours, "four")];
             assert!(times[..4].is_sorted(), "{texts:#?} at {times:?}");
-            // The time of a line is the time at which its node noticed that the log had grown, with a precision of a fifth of a second. So
-            // only lines of the same task are certainly in order.
+            // A line's timestamp is the moment when its node noticed that the log had grown, and is accurate only to 0.2 s. So the order is
+            // guaranteed only within one task.
             let of_tasks = |texts: &[(String, String, String)]| {
                 let mut texts = texts.to_vec();
                 texts.sort_by_key(|(task, ..)| task.clone());

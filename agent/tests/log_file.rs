@@ -1,6 +1,7 @@
-//! Tests that a daemon's log file stays small, because no other program rotates it.
+//! Tests that a daemon keeps its log file small. The daemon must do this itself, because no other program rotates the file.
 //!
-//! Each process has only one stderr. So the tests start this program again, with `LOG_FILE_CHILD` set, and that process writes the log.
+//! The log goes to stderr, which all tests in one process share. So each test starts this program again as a child process, with
+//! `LOG_FILE_CHILD` set, and the child writes the log.
 
 use agent::{daemon::telemetry, model::limits::LOG_FILE_BYTES_MAX};
 use std::{
@@ -11,11 +12,11 @@ use std::{
 };
 
 const CHILD: &str = "LOG_FILE_CHILD";
-/// The variable with the text that the child adds to each line.
+/// The environment variable that holds the text for the child to append to each line.
 const FILLER: &str = "LOG_FILE_FILLER";
 const LINES: usize = 300;
 
-/// The code of the process that writes the log. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that writes the log. Does nothing when run as a normal test.
 #[test]
 fn child() {
     if env::var_os(CHILD).is_none() {
@@ -41,7 +42,7 @@ fn a_log_file_keeps_its_newest_lines_and_stays_small() {
 
     let kept = fs::read_to_string(&path).expect("readable");
     assert!((kept.len() as u64) < LOG_FILE_BYTES_MAX / 4, "{} bytes", kept.len());
-    assert!(kept.starts_with("an old line"), "the file begins with a complete line");
+    assert!(kept.starts_with("an old line"), "the file must begin with a complete line");
     let new: Vec<&str> = kept.lines().filter_map(|line| line.split_once(" INFO  log_file: ")).map(|(_, text)| text).collect();
     assert_eq!(new.len(), LINES, "a new line is missing");
     assert_eq!(new.last().copied(), Some("line 300 of 300"));
@@ -62,5 +63,5 @@ fn a_log_without_a_reader_blocks_nothing() {
         }
     };
     let _ = child.kill();
-    assert!(ended.expect("the process waits for a reader").success());
+    assert!(ended.expect("the process must not wait for a reader").success());
 }

@@ -1,7 +1,8 @@
-//! Tests a node that is installed as on a real machine, with Debian's own systemd and every control group controller.
+//! Tests a node that is installed the same way as on a real machine, with Debian's own systemd and every control group controller.
 //!
-//! The machines of CI have neither of them, so `scripts/vm` emulates a machine that runs this program. While the emulated machine computes,
-//! its clock counts executed instructions, so the load on the real machine causes no timeouts.
+//! The CI machines have neither systemd nor these controllers, so `scripts/vm` runs this program in an emulated machine. While the emulated
+//! machine is busy, its clock advances with the number of executed instructions, not with real time. So load on the real machine causes no
+//! timeouts.
 
 mod common;
 
@@ -29,25 +30,26 @@ use std::{
 };
 
 const INSIDE: &str = "DISCO_INSIDE_VM";
-/// How many programs `starts_beside_threads` starts. If the child needs libc's lock, the first one hangs already.
+/// How many programs `starts_beside_threads` starts. This number is more than enough: if a forked child wrongly needed libc's lock, even
+/// the first start would hang.
 const STARTS: u32 = 100;
 const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 
 type Check = (&'static str, fn());
 
 const CHECKS: &[Check] = &[
-    ("programs start as other users while threads of the runner end", starts_beside_threads),
-    ("a task that made groups of its own leaves none, and may start again", groups_inside_groups),
+    ("the runner starts programs as other users while its threads are exiting", starts_beside_threads),
+    ("the control groups that a task made are removed, and the task can start again", groups_inside_groups),
     ("an installed node starts, and its tasks continue while it restarts", an_installed_node),
     ("a task gets no more memory than its service says", a_task_over_its_memory_limit),
     ("a hostile task reaches neither the daemon nor its files, groups and credentials", a_hostile_task),
-    ("systemd starts a node again that hangs", a_node_that_hangs),
+    ("systemd restarts a node that hangs", a_node_that_hangs),
     ("a runner that is killed starts again, and its tasks continue", a_killed_runner),
 ];
 
 fn main() -> ExitCode {
     if std::env::var_os("DISCO_BIN").is_none() {
-        println!("skipped: `scripts/test machine` builds the release that is installed, and the machine");
+        println!("skipped: run `scripts/test machine`, which builds the emulated machine and the release to install");
         return ExitCode::SUCCESS;
     }
     if std::env::var_os(INSIDE).is_none() {
@@ -57,7 +59,7 @@ fn main() -> ExitCode {
     }
     println!("running {} checks", CHECKS.len());
     for (name, check) in CHECKS {
-        // A check that fails panics and ends the run, because the later checks build on the earlier ones.
+        // A failing check panics and ends the run, because the later checks build on the earlier ones.
         check();
         println!("check {name} ... ok");
     }
@@ -65,7 +67,7 @@ fn main() -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Checks only twice a second, because each check is work for the emulator.
+/// Calls `look` until it returns a value. Polls only twice a second, because everything is slow in the emulator.
 fn until<T>(what: &str, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + BOUND;
     loop {
@@ -118,7 +120,7 @@ impl Node {
              export function configure(cluster) {{ cluster.service('it', {service}); }}"
         );
         let put = v1::ModulesPut { files: [("cluster.js".to_owned(), cluster_js)].into() };
-        // The cluster ignores a write with a number that it knows already.
+        // Use a new sequence number each time, because the cluster ignores a write whose number it has already seen.
         static SEQUENCE: AtomicU64 = AtomicU64::new(1);
         let write = v1::WriteRequest { client: 7, sequence: SEQUENCE.fetch_add(1, Ordering::Relaxed), op: Some(Op::ModulesPut(put)) };
         ask(Path::new(self.socket), async |mut disco| disco.write(write).await).expect("the leader accepts the request");
@@ -170,14 +172,14 @@ fn a_node_that_hangs() {
 fn goes_on(task: u32) {
     until("the node leads", || INSTALLED.status()?.leader);
     assert_eq!(INSTALLED.running(), task);
-    assert!(Path::new(&format!("/proc/{task}")).exists(), "the task ended");
+    assert!(Path::new(&format!("/proc/{task}")).exists(), "the task's process must still exist");
 }
 
 fn a_task_over_its_memory_limit() {
-    // tail keeps what it reads until a line ends, and /dev/zero has no line ends. So its memory grows without limit.
+    // `tail` buffers its input until a line ends, and /dev/zero has no line ends. So the memory use of `tail` grows without limit.
     INSTALLED.declare("{ command: ['tail', '/dev/zero'], memory: '16MiB', restart: { policy: 'never' } }");
-    // This is an update of the service, and it stops at a task that does not stay up.
-    until("the task is killed for its memory", || {
+    // The new declaration starts a rolling update of the service. The update stops when the new task is killed, and reports the reason.
+    until("the task is killed for exceeding its memory limit", || {
         let service = INSTALLED.status()?.services.into_iter().next()?;
         service.roll_problem.contains("killed: it needed more memory than its limit of 16 MiB").then_some(())
     });
@@ -210,16 +212,14 @@ echo "tried as $(id -u) with $daemon $runner $mover"
 "#;
 
 fn a_hostile_task() {
-    // As root, the same lines must succeed. Otherwise their failure as another user would prove nothing.
+    // First check that the operations succeed as root. Otherwise it would prove nothing that they fail in a task.
     fs::write("/run/hostile", HOSTILE).expect("root may do this");
     let root = run("sh /run/hostile");
     for word in ["ls /var/lib/disco", "runner.sock", "kill -0", "environ", "memory.max"] {
-        assert!(
-            root.lines().any(|line| line.starts_with("could: ") && line.contains(word)),
-            "root could not do this either: {word}\n{root}"
-        );
+        assert!(root.lines().any(|line| line.starts_with("could: ") && line.contains(word)), "this must succeed as root: {word}\n{root}");
     }
-    // The emulated machine has no network, so look at the rule that keeps tasks from the metadata service of a cloud.
+    // The emulated machine has no network, so only check that the routing rule exists. The rule keeps tasks from reaching a cloud's
+    // metadata service.
     let rules = run("ip rule");
     assert!(rules.lines().any(|rule| rule.contains("169.254.169.254") && rule.contains("uidrange 70000-99999")), "{rules}");
     run("chmod 755 /run/hostile");
@@ -229,7 +229,7 @@ fn a_hostile_task() {
     assert!(log.contains("tried as 7") && !log.contains("could"), "{log}");
 }
 
-/// A thread that starts or ends holds a lock of libc for a moment. A child that is forked at this moment must not need the lock.
+/// A thread briefly holds a libc lock while it starts or ends. A child that is forked at this moment must not need the lock.
 fn starts_beside_threads() {
     let cgroups = Cgroups::find(NodeId(8)).expect("the machine has control groups");
     let (group, _) = cgroups.make("1", None, None).expect("the group is new");
@@ -245,7 +245,7 @@ fn starts_beside_threads() {
         terminal: false,
         apart: None,
     };
-    // A child that waits for the lock never ends, so another thread waits for the children.
+    // A child that waits for the lock hangs for ever. So start the children in another thread, and let this thread enforce a time limit.
     let (done, all_started) = mpsc::channel();
     thread::spawn(move || {
         let null = File::open("/dev/null").expect("/dev/null exists");

@@ -1,4 +1,5 @@
-//! Tests with real daemons whose roles change: by hand, because nodes are lost or removed, and because they stop and return.
+//! Tests with real daemons whose roles change. Roles change when an administrator asks for it, when nodes are lost or removed, and when
+//! nodes stop and restart.
 
 mod common;
 
@@ -18,7 +19,7 @@ fn prefer(node: &str, role: &str) -> Op {
     Op::NodePrefer(v1::NodePrefer { node: node.into(), role: role.into() })
 }
 
-/// The node n1, which created the cluster, and two managers that joined it.
+/// Starts a cluster of three nodes: n1 creates it, and n2 and n3 join with a manager's token.
 fn three_nodes() -> Vec<Daemon> {
     let mut nodes = vec![Daemon::originate()];
     nodes[0].until("the node leads", |status| status.leader.is_some());
@@ -47,15 +48,15 @@ fn a_manual_promotion_or_demotion_is_a_swap_or_is_refused() {
     first.write(prefer("n4", "manager")).expect("a manager gives up its seat");
     first.until("n4 votes", |status| status.voters.len() == 3 && managers(status).contains(&"n4"));
     first.write(prefer("n4", "worker")).expect("another node takes the seat");
-    first.until("n4 votes no more", |status| managers(status) == ["n1", "n2", "n3"] && status.learners.is_empty());
+    first.until("n4 no longer votes", |status| managers(status) == ["n1", "n2", "n3"] && status.learners.is_empty());
     let keyring = others[2].data().join("keyring");
     common::until("the demoted node has no keyring", common::BOUND, || (!keyring.exists()).then_some(()));
 
-    // A node that joined with a worker's token becomes a manager only by hand.
+    // A node that joined with a worker's token becomes a manager only if an administrator promotes it.
     first.write(prefer("n5", "manager")).expect("a manager gives up its seat");
     first.until("n5 votes", |status| status.voters.len() == 3 && managers(status).contains(&"n5"));
     first.write(prefer("n5", "worker")).expect("another node takes the seat");
-    first.until("n5 votes no more", |status| status.voters.len() == 3 && !managers(status).contains(&"n5"));
+    first.until("n5 no longer votes", |status| status.voters.len() == 3 && !managers(status).contains(&"n5"));
 
     // The leader can be demoted too. It transfers its leadership first.
     first.write(prefer("n4", "manager")).expect("a manager gives up its seat again");
@@ -137,10 +138,10 @@ fn wall_ms() -> u64 {
     SystemTime::now().duration_since(UNIX_EPOCH).expect("after 1970").as_millis() as u64
 }
 
-/// Replaces a stopped node's certificate with one that was issued this many days ago.
+/// Replaces a stopped node's certificate with one that is backdated by `days` days.
 fn age_certificate(node: &Daemon, authority: &Authority, days: u64) {
     let (files, shown) = (KeyFiles::new(&node.data()), identity(node));
-    let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("a node's certificate") };
+    let agent::drivers::pki::Subject::Node(id) = shown.subject else { panic!("expected a node's certificate") };
     let then = wall_ms() - Duration::from_secs(days * 24 * 3600).as_millis() as u64;
     files.save_own(&[authority.sign_node(id, &shown.public_key, then).expect("a valid key")]).expect("the disk works");
 }
@@ -236,7 +237,7 @@ fn a_node_that_stops_keeps_or_ends_its_tasks_and_restarts_with_its_identity() {
         assert_eq!(
             (huge_pages(node.pid()), huge_pages(pid)),
             (ours.map(|_| false), ours),
-            "only the node runs without huge pages, not its tasks"
+            "huge pages must be disabled for the node, but not for its tasks"
         );
         let lives = || agent::drivers::syscall::process_started(pid).is_some();
         assert_eq!(node.stop().code(), Some(0), "{}", node.log());
@@ -255,7 +256,7 @@ fn the_leader_can_be_removed_and_a_new_node_takes_its_old_address() {
     nodes[0].until("three managers", |status| status.voters.len() == 3);
     nodes[0].set("k", "v").expect("the leader answers");
     let token = nodes[0].token("manager");
-    // The leader transfers its leadership first and refuses the request. So repeat the request, as `disco` does.
+    // When asked to remove itself, the leader transfers its leadership and refuses the request. So repeat the request, as `disco` does.
     let remove = || nodes[1].write(Op::NodeRemove(v1::NodeRemove { node: "n1".into() })).ok();
     until("the cluster accepts the removal", BOUND, remove);
     nodes[1].until("the old leader is removed", |status| status.nodes.len() == 2 && status.leader.is_some());
@@ -287,7 +288,8 @@ fn the_leader_is_removed_again_and_again_until_one_node_is_left() {
         });
         let leader = status.nodes.iter().find(|n| Some(&n.id) == status.leader.as_ref()).expect("the leader is listed");
         left.retain(|node| node.address != leader.address);
-        // Of two nodes only one votes. The other must get a vote before it can take over.
+        // In a cluster of two nodes, only the leader votes. The other node must become a voter before it can take over, so repeat the
+        // request.
         until("the cluster accepts the removal", BOUND, || remove(left[0], &leader.id).ok());
         left[0].until("the old leader is removed", |status| status.nodes.len() == left.len() && status.leader.is_some());
     }
@@ -307,7 +309,8 @@ fn a_leader_that_stops_transfers_the_leadership_first() {
         let term = nodes[0].member().term;
         let place = ["n1", "n2", "n3"].iter().position(|name| *name == old).expect("the leader is one of these nodes");
         assert_eq!(nodes[place].stop().code(), Some(0), "{}", nodes[place].log());
-        // The leader transferred its leadership before it ended. So its successor was elected in the next term, without a timeout.
+        // The leader must have transferred its leadership before it ended. If it did, its successor was elected in the very next term,
+        // without waiting for an election timeout.
         let next = &nodes[(place + 1) % 3];
         let successors: Vec<v1::Member> = nodes.iter().enumerate().filter(|(n, _)| *n != place).map(|(_, node)| node.member()).collect();
         assert!(successors.iter().all(|member| member.term == term + 1), "{old} stopped in term {term}: {successors:?}");

@@ -1,5 +1,5 @@
-//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers.
-//! Also tests data folders that are old copies, or that two machines use.
+//! Tests a cluster that has lost its majority: how it refuses requests, and how it continues without the lost managers. Also tests nodes
+//! that start from an old copy of their data folder, or from a copy that another machine is using too.
 
 mod common;
 
@@ -40,7 +40,8 @@ fn a_learner_can_continue_without_the_only_voter() {
     let learner = Daemon::join("n2", &voter.token("manager"), &[&voter.address]);
     let status = voter.until("a voter and a learner", |status| status.voters.len() == 1 && status.learners.len() == 1);
     voter.set("k", "v").expect("the leader answers");
-    // Read the learner's own copy. Any other read would be answered by the voter, which needs no learner for its majority.
+    // Read the learner's own copy. A normal read would not prove that the learner has the key, because the voter would answer it. The voter
+    // commits writes without waiting for the learner.
     until("the learner has the key", BOUND, || (own_value(&learner, "k").as_deref() == Some(b"v")).then_some(()));
     let lost = id_of(&status, "n1");
     voter.kill();
@@ -82,7 +83,7 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     lost.iter_mut().for_each(Daemon::kill);
     let ids: Vec<String> = ["n3", "n4", "n5"].iter().map(|name| id_of(&status, name)).collect();
 
-    // Requests are refused, and the message names the missing managers.
+    // Requests must be refused with a message that names the missing managers.
     let named = |text: &str| ["n3", "n4", "n5"].iter().all(|name| text.contains(&format!("{name} (127."))) && !text.contains("n2 (");
     until("the refusal of a write names the missing managers", BOUND, || {
         nodes[0].set("unknown", "w").err().filter(|status| named(status.message()))
@@ -123,7 +124,7 @@ fn a_remaining_manager_can_continue_without_the_lost_majority_and_returning_ones
     nodes[0].until("new nodes become managers", |status| status.voters.len() == 3);
     nodes[1].set("k", "after").expect("a follower forwards");
 
-    // The recovered cluster survives a restart.
+    // The recovered cluster must survive a restart.
     nodes[0].kill();
     nodes[0].start();
     nodes[0].until("a leader", |status| status.leader.is_some());
@@ -182,7 +183,8 @@ fn old_and_copied_data_folders_lose_no_write_and_are_named() {
     assert_eq!(stale_status(&copy).leader, None);
     copy.kill();
 
-    // The only voter does not lead with old data, and the advice in its answer keeps the write.
+    // The only voter must refuse to lead with old data. Its refusal recommends `disco recover`. Following that advice must preserve the key
+    // `late`, which the old data lacks.
     restore(&mut voter);
     until("the refusal names the way out", BOUND, || voter.set("k", "v").err().filter(|status| status.message().contains("disco recover")));
     voter.kill();
@@ -201,7 +203,7 @@ fn a_worker_reveals_that_the_only_manager_has_lost_writes() {
     for _ in 0..20 {
         until("the write succeeds", BOUND, || manager.set("k", "v").ok());
     }
-    // The worker writes this file when the leader answers it.
+    // The worker writes this file when it gets an answer from the leader.
     let managers = worker.data().join("managers");
     fs::remove_file(&managers).expect("the worker knows its managers");
     worker.start();

@@ -1,4 +1,4 @@
-//! Tests the store with kill -9, damaged and truncated files, and full disks.
+//! Tests how the store copes with kill -9, damaged and truncated files, and full disks.
 //!
 //! The writer is a second process of this test program, started with `STORE_CRASH_CHILD` set. It runs only the test `child`, which
 //! writes batches until it is killed or fails, and prints the number of each acknowledged batch.
@@ -47,10 +47,11 @@ fn entry(number: u64) -> Vec<u8> {
     bytes
 }
 
-/// The number of the last batch in a store. Checks that the store holds exactly what all batches up to this one leave behind.
+/// Returns the number of the last batch in a store. Checks that the store's content is exactly the result of writing all batches up to that
+/// number.
 fn last_batch(restored: &Restored) -> u64 {
     let Some(hard_state) = &restored.hard_state else {
-        assert_eq!(*restored, Restored::default(), "a store without hard state holds nothing");
+        assert_eq!(*restored, Restored::default(), "a store without hard state must be empty");
         return 0;
     };
     let last = u64::from_le_bytes(hard_state.as_slice().try_into().expect("batches write 8 bytes"));
@@ -66,7 +67,7 @@ fn last_batch(restored: &Restored) -> u64 {
     last
 }
 
-/// The code of the writing process. When it runs as a normal test, it does nothing.
+/// The entry point of the writer process. Does nothing when run as a normal test.
 #[test]
 fn child() {
     let Ok(path) = env::var(CHILD) else { return };
@@ -91,7 +92,7 @@ fn child() {
     }
 }
 
-/// Prints a line at once and with a single write, so that a kill neither loses it nor cuts it in two.
+/// Prints a line with a single write and flushes it, so that a kill neither loses it nor cuts it in two.
 fn say(line: &str) {
     let mut stdout = std::io::stdout().lock();
     stdout.write_all(format!("{line}\n").as_bytes()).and_then(|()| stdout.flush()).expect("the parent reads");
@@ -115,7 +116,7 @@ impl Writer {
         Writer { process, lines }
     }
 
-    /// The next message of the writer. `None` after its end.
+    /// Returns the writer's next message, or `None` if the writer has ended.
     fn next(&mut self) -> Option<Said> {
         let mut line = String::new();
         loop {
@@ -193,7 +194,7 @@ fn kill_9_at_any_moment_loses_no_acknowledged_batch() {
                 None => panic!("round {round}: the writer ended"),
             }
         }
-        // The kill comes at a random moment during one of the next writes.
+        // Wait for a random time, so that the kill hits one of the next writes at a random point.
         for _ in 0..chance.below(20_000) {
             std::thread::yield_now();
         }
@@ -223,13 +224,14 @@ fn a_new_store_does_not_replace_one_with_data() {
     let error = Store::open(&path, Expect::New).expect_err("a store with data must not be replaced");
     assert!(matches!(error, StoreError::Unexpected { .. }), "{error}");
     assert_eq!(fs::read(&path).expect("readable"), before);
-    // A first start that was killed before the node had an identity may leave an empty store, or half of one. Both count as no store.
+    // If a node is killed during its first start, before it has an identity, it may leave an empty or half-written store. In both cases, a
+    // new store may replace the file.
     let (_folder, path) = filled(0);
     fs::write(path.with_extension("new"), b"half").expect("writable");
     assert_eq!(last_batch(&Store::open(&path, Expect::New).expect("an empty store may be replaced").load()), 0);
 }
 
-/// Two stores: one of a killed process, which redb has to repair, and one that was closed properly.
+/// Returns two stores. The writer of the first store was killed, so redb has to repair that store. The second store was closed properly.
 fn unclean_and_clean() -> Vec<(tempfile::TempDir, PathBuf)> {
     let unclean = filled(0);
     let mut writer = Writer::start(&unclean.1, None);
@@ -251,8 +253,8 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
         let (mut refused, mut unharmed) = (0, 0);
         let positions: Vec<usize> = (0..320).chain((0..500).map(|_| chance.below(whole.len() as u64) as usize)).collect();
         for position in positions {
-            // Bit 0 of byte 9 says which of two commits is the newest. No checksum covers it, and both commits are valid, so the store
-            // cannot notice this change.
+            // Leave bit 0 of byte 9 alone. It says which of two commits is the newest. No checksum covers it, and both commits are valid,
+            // so the store could not notice that the bit was flipped.
             let flip = if position == 9 { 0xFE } else { 0xFF };
             let mut damaged = whole.clone();
             damaged[position] ^= flip;
@@ -260,8 +262,9 @@ fn a_damaged_byte_is_reported_or_has_no_effect() {
             match Store::open(&copy, Expect::Existing) {
                 Ok(mut store) => {
                     let last = last_batch(&store.load());
-                    // The other bits of byte 9 say how to choose between the two commits. If the kill came after a commit was written, but
-                    // before it was marked as the newest, they can select that commit. It is complete, but was not acknowledged.
+                    // The other bits of byte 9 say how to choose between the two commits. The kill may have come after a commit was
+                    // written, but before the commit was marked as the newest. Damage to these bits can then select that commit, which is
+                    // complete but was never acknowledged.
                     let brought_forward = position == 9 && last == true_last + 1;
                     assert!(last == true_last || brought_forward, "byte {position}: {last} instead of {true_last}");
                     unharmed += 1;
@@ -332,7 +335,7 @@ fn files_of_other_programs_are_refused_as_a_store() {
     assert!(matches!(error, StoreError::Version { found: 9, .. }), "{error}");
 }
 
-/// A limit on the file size (RLIMIT_FSIZE) in the writing process simulates the full disk. This needs neither a mount nor root.
+/// Simulates a full disk by limiting the file size (RLIMIT_FSIZE) in the writing process. This needs neither a mount nor root.
 #[test]
 fn a_full_disk_is_reported_and_loses_nothing() {
     let (_folder, path) = filled(10);
@@ -403,5 +406,5 @@ fn the_file_stays_small_under_endless_writes() {
         size_max = size_max.max(fs::metadata(&path).expect("the file exists").len());
     }
     println!("largest file: {} KiB", size_max / 1024);
-    assert!(size_max < 4 * 1024 * 1024, "{size_max} bytes for at most 55 entries and a snapshot of 70 KB");
+    assert!(size_max < 4 * 1024 * 1024, "{size_max} bytes is too much for at most 55 entries and a snapshot of 70 KB");
 }

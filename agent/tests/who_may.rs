@@ -1,4 +1,4 @@
-//! Tests access rights: every kind of caller calls every method of the port, with real certificates.
+//! Tests access rights: every kind of caller calls every method that a node serves on its network port, with real certificates.
 
 mod common;
 
@@ -89,7 +89,7 @@ fn the_table_has_every_method_and_every_plain_route() {
     assert_eq!(plain.len(), routes, "decide who may use a new plain route, and add it to the table");
 }
 
-/// Calls a method in a way that changes nothing, even if the caller may call it.
+/// Calls a method with a harmless request, so that nothing changes even if the call is allowed.
 async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     let (mut disco, mut join, mut peer) = (channel.admin_client(), channel.join_client(), channel.peer_client());
     let logs = || v1::LogsRequest { service: "none".into(), ..Default::default() };
@@ -145,7 +145,8 @@ async fn call(method: &str, channel: &Channel) -> Result<(), Status> {
     }
 }
 
-/// The answer in the words of the table. Callers without a certificate share a limit per second, so they may have to wait.
+/// Calls the method, and returns the answer in the notation of `TABLE`. Callers without a certificate share a rate limit, so this function
+/// waits and retries if the limit is reached.
 async fn told(method: &str, channel: &Channel) -> String {
     loop {
         let Err(status) = call(method, channel).await else { return "yes".into() };
@@ -156,14 +157,14 @@ async fn told(method: &str, channel: &Channel) -> String {
             (Code::PermissionDenied, "") => return status.message().into(),
             (Code::Unauthenticated, "") => return "unauthenticated".into(),
             (_, "unauthenticated" | "denied" | "removed" | "revoked" | "unlisted") => return code.into(),
-            // The caller may call the method. Only the content of this request is invalid.
+            // The call is allowed. Only the content of this request is invalid.
             (Code::InvalidArgument | Code::NotFound, _) => return "yes".into(),
             _ => panic!("{method}: {status:?}"),
         };
     }
 }
 
-/// Starts the cluster, and makes a caller for each column except the last one, the control socket.
+/// Starts the cluster, and makes a caller for each column of `TABLE` except the last column, which is the control socket.
 fn stage() -> (Vec<Daemon>, Vec<(&'static str, Intruder)>) {
     let leader = Daemon::originate();
     leader.until("the node leads", |status| status.leader.is_some());
@@ -233,7 +234,7 @@ fn each_caller_may_call_what_the_table_says_and_nothing_else() {
         wrong
     });
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert_eq!(leader.picture(), before, "no call may change anything");
+    assert_eq!(leader.picture(), before, "the calls must not change anything");
 }
 
 fn caller_of(column: usize) -> &'static str {

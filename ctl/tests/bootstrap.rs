@@ -1,7 +1,8 @@
-//! Tests `disco bootstrap` and the commands after it as a user runs them: with real programs, processes and folders.
+//! Tests `disco bootstrap` and the commands that usually follow it. The tests run them as a user would, with real programs, processes and
+//! folders.
 //!
-//! The tests use `disco` and `discod` of this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and so its own
-//! cluster and loopback addresses. Even a failed test leaves no process behind.
+//! The tests use the `disco` and `discod` from this build (`cargo build -p agent` makes `discod`). Each test has its own folder, and
+//! therefore its own cluster and loopback addresses. Even a failed test leaves no process behind.
 
 use memprof::{Watch, cluster::Cluster};
 use serde_json::Value;
@@ -14,10 +15,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const LONG: Duration = Duration::from_secs(300);
 
-/// A folder as `disco init` writes it.
+/// Creates a project folder with `disco init`.
 fn project() -> Cluster {
     let programs = Path::new(env!("CARGO_BIN_EXE_disco")).parent().expect("the program is in a folder");
     assert!(programs.join("discod").exists(), "there is no discod beside disco: `cargo build -p agent` makes it");
@@ -58,7 +59,7 @@ fn files(project: &Cluster) -> Vec<String> {
     names
 }
 
-/// Processes whose program lies in the folder.
+/// Returns the ids of the processes whose executable is inside this folder.
 fn processes_in(folder: &Path) -> Vec<u32> {
     let running = fs::read_dir("/proc").expect("/proc exists").flatten();
     let pids = running.filter_map(|e| e.file_name().to_str()?.parse().ok());
@@ -80,7 +81,7 @@ fn eventually(what: &str, mut holds: impl FnMut() -> bool) {
     }
 }
 
-/// A running command that prints until it is stopped, and the lines that it has printed.
+/// A running command that keeps printing until it is stopped. `lines` receives its output.
 struct Follower {
     child: Child,
     lines: Receiver<String>,
@@ -166,7 +167,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
 
     let ca = |project: &Cluster| fs::read_to_string(project.dir().join(".disco/ca.crt")).expect("the disk works");
     let old = ca(&project);
-    assert!(said(&run(&project, "ca rotate")).contains("there is no terminal to ask at"));
+    assert!(said(&run(&project, "ca rotate")).contains("there is no terminal to prompt on"));
     let rotated = said(&run(&project, "ca rotate --yes"));
     assert!(rotated.contains("every node has a new certificate, and so has this folder"), "{rotated}");
     let new = ca(&project);
@@ -179,7 +180,7 @@ fn one_command_creates_three_managers_and_another_removes_everything() {
     let seen = status(&project);
     assert_eq!(seen["nodes"].as_array().map(Vec::len), Some(1), "{seen}");
     assert_eq!(ok(&project, "kv get a/b"), "hello\n");
-    // The leader's script executor ends when it has nothing to do.
+    // The leader runs cluster.js in a second process, which ends when it is idle. After that, only the daemon is left.
     eventually("one process is left", || processes_in(&project.dir()).len() == 1);
 
     ok(&project, "destroy --yes");

@@ -1,4 +1,5 @@
-//! Tests how a folder gets access to a cluster that another folder created, also after the certificate authority was replaced.
+//! Tests how a second project folder gets access to a cluster that another folder created. Also tests how the second folder regains access
+//! after the certificate authority (CA) has been replaced.
 
 mod common;
 
@@ -20,7 +21,7 @@ fn elsewhere(folder: &Path, args: &[&str]) -> Output {
 fn refused(output: &Output, words: &[&str]) {
     let said = text(&output.stderr);
     assert_eq!(output.status.code(), Some(1), "{said}");
-    assert!(words.iter().all(|word| said.contains(word)), "{words:?} are not all in: {said}");
+    assert!(words.iter().all(|word| said.contains(word)), "expected all of {words:?} in: {said}");
 }
 
 #[test]
@@ -40,7 +41,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     assert!(elsewhere(&there, &["kv", "set", "from", "colleague"]).status.success());
     assert_eq!(project.ok(&["kv", "get", "from"]), "colleague\n");
 
-    // This folder has no record of the cluster's machines. `disco` must not conclude that there are none.
+    // The colleague's folder has no record of the cluster's machines. `disco` must not conclude from this that the cluster has no machines.
     for file in ["client.js", "cluster.js", "server.js"] {
         fs::copy(project.path().join(file), there.join(file)).expect("this test made the folder");
     }
@@ -51,7 +52,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     common::kill_together(&others.map(|(_, pid)| pid).collect::<Vec<_>>());
     let not_confirmed = |output: &Output| text(&output.stderr).contains("nothing was changed");
     let asked = || not_confirmed(&elsewhere(&there, &["recover"]));
-    wait_until(SOON, "a recovery that asks for consent", asked, || text(&elsewhere(&there, &["recover"]).stderr));
+    wait_until(SOON, "`disco recover` to ask for consent", asked, || text(&elsewhere(&there, &["recover"]).stderr));
     project.ok(&["bootstrap", "--yes"]);
     project.wait_for_managers(3, SOON);
 
@@ -61,9 +62,10 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     let before = key();
     issue(&[]);
     assert!(elsewhere(&there, &["kv", "get", "from"]).status.success());
-    assert_eq!(key(), before, "the same administrator");
+    assert_eq!(key(), before, "the administrator must keep the same key");
 
-    // Over a node's control socket, `disco ca issue` needs no certificate. It refuses a folder that belongs to another cluster.
+    // Over a node's control socket, `disco ca issue` needs no certificate. The command refuses a target folder that belongs to another
+    // cluster.
     let socket = project.path().join(".disco/instances/i-2/data/control.sock");
     let third = colleague.path().join("third");
     let by_socket = Command::new(DISCO).args(["ca", "issue"]).arg(&third).arg("--socket").arg(&socket).output().expect("disco starts");
@@ -79,7 +81,7 @@ fn another_folder_gets_access_and_keeps_it_after_the_ca_was_replaced() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// For each administrator: the name, who issued the certificate, and whether it is this folder's.
+/// Returns three values for each administrator: the name, who issued the certificate, and whether this folder uses that certificate.
 fn admins(project: &Project) -> Vec<(String, String, bool)> {
     let listed: serde_json::Value = serde_json::from_str(&project.ok(&["ca", "ls", "--json"])).expect("the output is JSON");
     let text = |value: &serde_json::Value| value.as_str().expect("the value is a string").to_owned();
@@ -91,14 +93,14 @@ fn a_colleague_is_revoked(project: &Project, there: &Path) {
     let listed = admins(project);
     let names: Vec<&str> = listed.iter().map(|(name, _, _)| name.as_str()).collect();
     let [(own, by, true), (_, let_in_by, false), (_, by_socket, false)] = &listed[..] else { panic!("{listed:?}") };
-    assert_eq!(names[1..], ["lab", "third"], "administrators must have the names of their folders");
+    assert_eq!(names[1..], ["lab", "third"], "administrators must be named after their folders");
     assert!(by.starts_with("bootstrap, ") && let_in_by == own && by_socket.starts_with("control.sock of "), "{listed:?}");
     assert!(project.ok(&["ca", "ls"]).lines().any(|line| line.starts_with(own) && line.ends_with("this folder")));
 
     refused(&project.disco(&["ca", "revoke", "nobody"]), &["there is no administrator `nobody`", "`disco ca ls`"]);
     project.ok(&["ca", "revoke", "lab"]);
     let is_refused = || text(&elsewhere(there, &["status"]).stderr).contains("this administrator's certificate was revoked");
-    wait_until(SOON, "every node to refuse it", is_refused, || text(&elsewhere(there, &["status"]).stderr));
+    wait_until(SOON, "every node to refuse the revoked certificate", is_refused, || text(&elsewhere(there, &["status"]).stderr));
     refused(&elsewhere(there, &["status"]), &["hint: ", "`disco ca issue DIR`"]);
     let folder = there.to_str().expect("the path is UTF-8");
     refused(&project.disco(&["ca", "issue", folder]), &["key was revoked", "remove `admin.key`"]);

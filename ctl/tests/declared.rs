@@ -1,4 +1,4 @@
-//! Tests what a user sees of cluster.js and its services: messages, exit codes, and what a command changes.
+//! Tests the user-visible behaviour of cluster.js and its services: messages, exit codes, and what a command changes.
 
 mod common;
 
@@ -13,7 +13,7 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(15);
 
-/// A project with one node. `configure`: the statements in the function configure() of its cluster.js.
+/// Creates a project folder for a cluster of one node. `configure` is the body of the function `configure()` in its cluster.js.
 fn alone(configure: &str) -> Project {
     let project = Project::new();
     project.write(
@@ -44,7 +44,8 @@ fn json(project: &Project, args: &[&str]) -> Value {
     serde_json::from_str(&project.ok(args)).expect("the output is JSON")
 }
 
-/// The service `tick`: desired copies, running copies, and whether the number was set by hand.
+/// Returns the state of the service `tick`: the desired number of tasks, the number of running tasks, and whether a user has scaled it
+/// manually.
 fn tick_is(project: &Project) -> (u64, u64, bool) {
     let service = json(project, &["service", "inspect", "tick", "--json"]);
     let number = |name: &str| service[name].as_u64().expect("a number");
@@ -89,7 +90,7 @@ fn apply_shows_the_plan_first_and_waits_for_the_end_of_every_rollout() {
 
     let (code, _, words) = run(&project, &["service", "rm", "tikc", "--yes"]);
     assert_eq!((code, words.as_str()), (1, "error: there is no service `tikc`\nhint: did you mean `tick`?\n"));
-    assert_eq!(run(&project, &["service", "rm", "tick"]).0, 1, "without a confirmation nothing may change");
+    assert_eq!(run(&project, &["service", "rm", "tick"]).0, 1, "the command must fail without a confirmation");
     project.ok(&["service", "rm", "tick", "--yes"]);
     assert_eq!(json(&project, &["service", "ls", "--json"]), Value::Array(vec![]));
     project.ok(&["destroy", "--yes"]);
@@ -109,7 +110,7 @@ fn a_plan_without_a_cluster_shows_the_future_cluster_and_changes_nothing() {
         run(&project, &["plan"])
     };
     let (code, out, words) = plan("console.warn('careful'); await cluster.scale(await ask('Five?') ? 5 : 2)");
-    assert_eq!((code, out.as_str()), (2, "+ 2 nodes on the local provider, without cost\n"), "{words}");
+    assert_eq!((code, out.as_str()), (2, "+ 2 nodes on the local provider, at no cost\n"), "{words}");
     assert!(words.contains("warning: careful\n") && words.contains("Five? no (`disco plan` answers every question with no)\n"), "{words}");
     for (statement, name) in [("run('touch', ['made'])", "run()"), ("fetch('http://127.0.0.1:9/')", "fetch()")] {
         let (code, _, words) = plan(&format!("await {statement}"));
@@ -216,7 +217,7 @@ fn apply_does_not_wait_for_a_service_that_cannot_run_and_shows_the_reason() {
 fn expressions_are_evaluated_one_by_one_or_line_by_line() {
     let project = alone(&tick(1));
     project.ok(&["bootstrap", "--yes"]);
-    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "a text has no quotes");
+    assert_eq!(project.ok(&["eval", "(await cluster.services()).map(s => s.name).join()"]), "tick\n", "strings must be printed unquoted");
     assert_eq!(json(&project, &["eval", "1 + 1", "--json"])["value"], 2);
     assert_eq!(json(&project, &["eval", "cluster.services()", "--json"])["value"][0]["name"], "tick");
     let (code, out, words) = run(&project, &["eval", "nothing.here"]);
@@ -290,7 +291,7 @@ fn followed_logs_have_no_missing_or_repeated_lines_after_the_leader_dies() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Types an answer when `disco` asks for it on a terminal. Returns everything that the terminal has shown.
+/// Runs `disco` on a terminal, and types `answer` at its prompt. Returns everything that the terminal has shown.
 fn answer(project: &Project, command: &str, answer: &str) -> String {
     // `script` gives `disco` a terminal.
     let mut terminal = Command::new("script");
@@ -331,7 +332,7 @@ fn a_secret_reaches_the_service_that_names_it_and_no_screen() {
         let begun = json(&project, &["service", "inspect", "app", "--json"])["roll"] == "done";
         begun && exec.stdin(Stdio::null()).output().is_ok_and(|output| output.stdout == value.as_bytes())
     };
-    // `disco` removes one line end.
+    // `disco secret set` removes only one newline from the end of the value.
     set("hunter2\n\n");
     wait_until(SOON, "a task with the secret", || has("hunter2\n"), || project.tell());
     let shown = answer(&project, "secret set db", "hunter3");

@@ -1,4 +1,5 @@
-//! Tests that `disco scale` alone brings a cluster of real processes from one node to five and back, although nodes are killed meanwhile.
+//! Tests that `disco scale` can grow a cluster of real processes from one node to five and shrink it again. This must work without any
+//! other command, even if nodes are killed meanwhile.
 
 mod common;
 
@@ -24,11 +25,11 @@ export async function bootstrap(cluster) {
   await cluster.attach_ip();
   await cluster.ssh_install();
 }";
-/// A service with one task on every node, so tasks start and end together with nodes.
+/// A service with one task on every node, so that tasks start and stop as nodes come and go.
 const CONFIGURE_JS: &str = "
 export function configure(cluster) { cluster.service('calm', { command: ['sleep', '1000000'], replicas: 'every-node' }); }";
 
-/// Waits until there are exactly this many nodes, all are ready managers with a running instance, and there are no problems.
+/// Waits until the cluster has exactly this many nodes and reports no problems. Each node must be a ready manager with a running instance.
 fn until_it_is(project: &Project, nodes: usize) {
     let is = || {
         let Some(status) = project.status() else { return false };
@@ -58,10 +59,11 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
         let began = Instant::now();
         let mut scale = project.command(&["scale", &nodes.to_string()]);
         let scale = scale.stderr(Stdio::piped()).spawn().expect("disco starts");
-        // Kill random nodes while the cluster changes its size. The others must still be a majority, so wait until three nodes vote.
+        // Kill random nodes while the cluster changes its size. The surviving nodes must still be a majority, so first wait until there are
+        // three voters.
         for _ in 0..deaths {
             let three_vote = || project.status().is_some_and(|status| status["cluster"]["voters"].as_u64() >= Some(3));
-            wait_until(SOON, "three that vote", three_vote, || project.tell());
+            wait_until(SOON, "three voters", three_vote, || project.tell());
             let (moment, since) = (Duration::from_millis(chance.below(400)), Instant::now());
             wait_until(moment + SOON, "the moment of the kill", || since.elapsed() >= moment, String::new);
             let running = project.running();
@@ -83,11 +85,11 @@ fn scale_alone_grows_a_cluster_from_one_to_five_and_back_to_one() {
     println!("{} writes acknowledged, longest gap {longest:.2?}", acknowledged.len());
     project.has_all(&acknowledged);
     let recovered = events(&project).iter().any(|event| event["name"] == "cluster.recovered");
-    assert!(!recovered, "no manager may have continued without the others");
+    assert!(!recovered, "unexpected recovery: a manager continued without the others");
     project.ok(&["destroy", "--yes"]);
 }
 
-/// A daemon that was started by hand. It ends with the test, even if the test fails.
+/// A daemon that was started by hand. It is killed when the test ends, even if the test fails.
 struct ByHand(Child);
 
 impl Drop for ByHand {
@@ -98,7 +100,7 @@ impl Drop for ByHand {
 
 #[test]
 fn a_node_that_a_person_adds_to_a_full_cluster_ends_no_machine() {
-    /// Number of checks. All checks together take long enough for the leader to plan several times.
+    /// How many times the test checks that all instances still run. The checks take long enough for the leader to plan several times.
     const LOOKS: usize = 10;
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);

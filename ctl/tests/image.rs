@@ -1,4 +1,5 @@
-//! Tests machines that start from an image with the files of `disco init --image`, and with nothing else.
+//! Tests machines that all boot from the same machine image. The image contains only the files that `disco init --image` writes, and the
+//! machines get no other configuration.
 
 mod common;
 
@@ -32,7 +33,7 @@ impl Machine {
         Machine { disk, child }
     }
 
-    /// Runs `disco` over the node's control socket, as on that machine.
+    /// Runs `disco` over the node's control socket, as a user on that machine would.
     fn command(&self, args: &[&str]) -> Command {
         let mut command = Command::new(DISCO);
         command.args(args).arg("--socket").arg(self.disk.join("data/control.sock")).env("NO_COLOR", "1").stdin(Stdio::null());
@@ -60,7 +61,7 @@ impl Drop for Machine {
     }
 }
 
-/// Three addresses that no other test on this machine uses.
+/// Returns three addresses that are not used by any other test on this machine.
 fn addresses() -> [String; 3] {
     let pid = std::process::id();
     [1, 2, 3].map(|host| format!("127.{}.{}.{host}", 2 + pid % 62, pid / 62 % 256))
@@ -73,7 +74,7 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     assert!(init.status.success(), "{}", text(&init.stderr));
     let addresses = addresses();
 
-    // Without changes to these files, each machine would create its own cluster. So `discod` refuses to start.
+    // `discod` must refuse to start until these files are edited, because each machine would otherwise create its own cluster.
     let mut careless = Machine::start(folder.path(), &addresses[0]);
     wait_until(
         SOON,
@@ -96,7 +97,8 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     let whole = |status: &Value| status["nodes"].as_array().is_some_and(|nodes| nodes.len() == 3) && count(status, "state", "ready") == 3;
     wait_until(SOON, "one cluster of three", || seen(&whole).is_some(), all_logs);
 
-    // All machines joined with the image's token, which is for workers. So the others must be promoted by hand.
+    // All machines joined with the image's token, which is for workers. So the nodes other than the leader must be promoted to managers
+    // manually.
     let leader = &machines[seen(&whole).expect("the status was read above")];
     let others: Vec<String> = leader.status().expect("the leader answers")["nodes"]
         .as_array()
@@ -113,10 +115,11 @@ fn machines_that_start_from_an_image_at_once_are_one_cluster_that_a_person_can_u
     wait_until(SOON, "three managers", || seen(&|status| count(status, "role", "manager") == 3).is_some(), all_logs);
     assert!(machines.iter().all(|machine| machine.disco(&["kv", "set", "k", "v"]).status.success()), "each node must accept writes");
 
-    // No provider can make a fourth machine here, so `disco scale` waits. This command ends when another command changes the number.
+    // This cluster has no provider that could launch more machines, so `disco scale 5` keeps waiting. It must end with an error when a
+    // second `disco scale` changes the desired number of nodes.
     let wants = |nodes: u64| seen(&|status| status["cluster"]["nodes"] == nodes).is_some();
     let waiting = leader.command(&["scale", "5"]).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().expect("disco starts");
-    wait_until(SOON, "five to be wanted", || wants(5), all_logs);
+    wait_until(SOON, "the desired number of nodes to be five", || wants(5), all_logs);
     let mut other = leader.command(&["scale", "4"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
     let output = waiting.wait_with_output().expect("this test made it");
     let _ = other.kill();

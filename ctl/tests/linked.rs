@@ -1,4 +1,5 @@
-//! Tests links between services on real nodes. The nodes run containers, so the test needs root.
+//! Tests service-to-service links on real nodes. A link lets a service connect to another service by name. The nodes run containers, so the
+//! test needs root.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -25,11 +26,11 @@ fn declare(project: &Project, services: &str) {
     project.write("cluster.js", &format!("{init}\nexport function configure(cluster) {{ {services} }}\n"));
 }
 
-/// Writes an archive as `docker save` does, with busybox and a page.
+/// Writes an image archive in the format of `docker save`. The image contains only busybox.
 fn archive(folder: &Path) -> PathBuf {
     let tar = |from: &Path, to: &Path| {
         let packed = Command::new("tar").arg("-cf").arg(to).arg("-C").arg(from).arg(".").status();
-        assert!(packed.is_ok_and(|status| status.success()), "tar packs {}", from.display());
+        assert!(packed.is_ok_and(|status| status.success()), "tar failed to pack {}", from.display());
     };
     let (root, image) = (folder.join("root"), folder.join("image"));
     fs::create_dir_all(root.join("bin")).and_then(|()| fs::create_dir(&image)).expect("this test made the folder");
@@ -54,7 +55,7 @@ fn archive(folder: &Path) -> PathBuf {
     whole
 }
 
-/// What a web server answers, or nothing.
+/// Returns a web server's answer to `GET /`, or an empty string if the connection fails.
 fn get(address: &str, port: u16) -> String {
     let mut answer = String::new();
     if let Ok(mut stream) = TcpStream::connect((address, port)) {
@@ -73,7 +74,8 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     let outside = TcpListener::bind("127.0.0.1:0").expect("a free port");
     let external = outside.local_addr().expect("it is bound");
     std::thread::spawn(move || outside.incoming().flatten().for_each(|mut caller| drop(caller.write_all(b"outside\n"))));
-    // The server begins to listen after a moment, on a port that it does not declare. The callers listen on the same port themselves.
+    // The service `db` begins to listen after one second, on a port that it does not declare. Its callers, the tasks of `web`, listen on
+    // the same port number themselves.
     declare(
         &project,
         &"const stop = { signal: 'SIGKILL' };
@@ -95,12 +97,12 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
         // busybox's wget crashes if it is linked statically with glibc.
         let get = |host: &str| text(&run(&format!("printf 'GET / HTTP/1.0\r\n\r\n' | nc -w 5 {host} 5432")).stdout);
         wait_until(SOON, &format!("{caller} to reach db"), || get("db").ends_with("data\n"), || project.tell());
-        assert!(get("other.name").ends_with("data\n"), "a link may have another name than its service");
-        assert!(get("127.0.0.1").ends_with("own\n"), "the caller's own program still has the port");
+        assert!(get("other.name").ends_with("data\n"), "a link must work even if its name differs from the target service's name");
+        assert!(get("127.0.0.1").ends_with("own\n"), "localhost must still reach the caller's own program");
         let mail = run(&format!("nc -w 5 mail {} </dev/null", external.port()));
-        assert_eq!(text(&mail.stdout), "outside\n", "a link may lead out of the cluster");
-        assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "nothing listens on this port");
-        // A killed task starts again in a new network.
+        assert_eq!(text(&mail.stdout), "outside\n", "a link to an external address must work");
+        assert_ne!(run("nc -w 5 db 5433 </dev/null").status.code(), Some(0), "a connection to an unused port must fail");
+        // A killed task starts again in a new network namespace, where its links must work too.
         kill(project.task_pids("web")[caller]);
         wait_until(SOON, &format!("{caller} to reach db again"), || get("db").ends_with("data\n"), || project.tell());
     }
@@ -108,7 +110,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     for address in project.addresses() {
         wait_until(SOON, &format!("{address} to show the page"), || get(&address, 8099).ends_with("page\n"), || project.tell());
     }
-    // `db` declares no port, and runs on one of three nodes.
+    // `disco forward` must reach `db`, although `db` declares no port and runs on only one of the three nodes.
     let mut forward = project.command(&["forward", "db", "5432:0", "--json"]).stdout(Stdio::piped()).spawn().expect("disco starts");
     let mut line = String::new();
     BufReader::new(forward.stdout.take().expect("it is piped")).read_line(&mut line).expect("disco prints its address");
@@ -120,7 +122,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     assert_eq!(why.matches("the task of db takes connections at port 5432").count(), 3, "{why}");
     assert!(text(&project.disco(&["link", "why", "db", "web"]).stderr).contains("no running task of `db` has a link to `web`"));
 
-    // Links by hand count until the next `disco apply`.
+    // Links that the user adds with `disco link` last until the next `disco apply`.
     let in_page = |script: &str| text(&project.disco(&["exec", "page", "--", "sh", "-c", script]).stdout);
     assert!(text(&project.disco(&["link", "-t", "nothing", "page"]).stderr).contains("no service `nothing`"));
     project.ok(&["link", "-t", "STORE=db:5432", "-t", "own=page:81", "-t", "web", "page"]);
@@ -130,7 +132,7 @@ fn a_service_reaches_another_one_by_its_name_on_each_node() {
     project.ok(&["apply", "--yes"]);
     wait_until(SOON, "the link to be gone", || in_page("echo $STORE_HOST.") == ".\n", || project.tell());
 
-    // While all daemons hang, new connections still reach a task on another node.
+    // Freeze all daemons. New connections must still reach a task on another node.
     let all_show_page = || project.addresses().iter().all(|address| get(address, 8099).ends_with("page\n"));
     wait_until(SOON, "all nodes to show the page", all_show_page, || project.tell());
     let daemons: Vec<String> = project.running().iter().map(|(_, pid)| pid.to_string()).collect();

@@ -19,7 +19,7 @@ fn first() -> Project {
     project
 }
 
-/// A folder with the project `blog`, whose certificate the first folder has issued.
+/// A folder with the project `blog` and a certificate issued through the first folder.
 fn second(first: &Project) -> Project {
     let project = Project::new();
     for name in ["client.js", "cluster.js", "server.js"] {
@@ -34,7 +34,7 @@ fn second(first: &Project) -> Project {
     project
 }
 
-/// Both projects use the same names for their service and their key.
+/// Returns a `configure()` that declares one service and one key. Their names are the same in every project.
 fn declares(whose: &str, round: u32) -> String {
     format!(
         "export function configure(cluster) {{
@@ -53,7 +53,7 @@ fn belongings(project: &Project) -> (Value, String) {
     (json(project, &["service", "ls", "--json"]), project.ok(&["kv", "get", "a/b"]))
 }
 
-/// Tests the certificate of a CI system: it may apply the project `ci`, and nothing else.
+/// Checks that a CI system's certificate allows applying the project `ci`, and nothing else.
 fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     let ci = Project::new();
     ci.write("cluster.js", &format!("export const project = 'ci';\n{}", declares("ci", 0)));
@@ -76,7 +76,7 @@ fn a_ci_certificate_can_apply_only_its_project(first: &Project) {
     ci.write("cluster.js", &format!("export const project = 'blog';\n{}", declares("ci", 1)));
     assert!(text(&ci.disco(&["apply", "--yes"]).stderr).contains("project `ci` and nothing else"));
     first.ok(&["ca", "revoke", "deploy ci"]);
-    assert!(!ci.disco(&["status"]).status.success(), "a revoked certificate is refused");
+    assert!(!ci.disco(&["status"]).status.success(), "a revoked certificate must be refused");
     first.ok(&["project", "rm", "ci", "--yes"]);
 }
 

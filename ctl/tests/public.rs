@@ -1,4 +1,5 @@
-//! Tests public services on real nodes: visitors reach them on each node, and notice neither updates nor ended processes.
+//! Tests public services on real nodes: visitors can reach them through each node, and their requests keep working while services are
+//! updated and processes end.
 
 mod common;
 #[path = "live_services/tasks.rs"]
@@ -36,14 +37,14 @@ fn declare(project: &Project, options: &str) {
     );
 }
 
-/// The addresses at which the nodes take visitors.
+/// The addresses at which the nodes accept visitors.
 fn ingresses(project: &Project) -> Vec<String> {
     let status = project.status().unwrap_or_default();
     let nodes = status["public"]["nodes"].as_array().cloned().unwrap_or_default();
     nodes.iter().filter_map(|node| node["http"].as_str().map(str::to_owned)).collect()
 }
 
-/// What a browser gets for the name.
+/// Sends `GET /` to the address `ingress`, with `host` in the `Host` header. Returns the whole answer.
 fn get(ingress: &str, host: &str) -> String {
     get_path(ingress, host, "/")
 }
@@ -62,7 +63,7 @@ fn is_page(answer: &str) -> bool {
     answer.starts_with("HTTP/1.1 200") && answer.contains("hello from hello.")
 }
 
-/// The processes `discod ingress` of the project's nodes.
+/// Returns the `discod ingress` processes of the project's nodes. These processes serve the visitors.
 fn processes(project: &Path) -> Vec<u32> {
     let of_project = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
@@ -74,7 +75,7 @@ fn processes(project: &Path) -> Vec<u32> {
     all.filter(of_project).collect()
 }
 
-/// Visitors who ask one node after the other, as fast as they get answers.
+/// Threads that act as visitors. Each thread sends requests to the nodes in turn, without pausing.
 struct Visitors {
     stop: Arc<AtomicBool>,
     answers: Arc<AtomicUsize>,
@@ -110,7 +111,7 @@ impl Visitors {
         wait_until(SOON, "visitors to get answers", || self.answers.load(Relaxed) > before + 50, String::new);
     }
 
-    /// Returns the number of answers, and those that were not the page.
+    /// Stops the visitors. Returns the number of answers, and all answers that were not the expected page.
     fn end(self) -> (usize, Vec<String>) {
         self.stop.store(true, Relaxed);
         let failed = self.threads.into_iter().flat_map(|thread| thread.join().expect("it only asks")).collect();
@@ -129,12 +130,12 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         wait_until(SOON, &format!("{ingress} to show the page"), || is_page(&get(ingress, "example.org")), || project.tell());
         assert!(get(ingress, "other.example").starts_with("HTTP/1.1 404"));
         assert!(get(ingress, "www.example.org").contains("location: http://example.org/"));
-        assert!(is_page(&get(ingress, ingress)), "a person can try the page without DNS");
+        assert!(is_page(&get(ingress, ingress)), "the page must be reachable by IP address, without DNS");
     }
     let status = project.status().expect("the cluster answers");
     let shown = status["public"]["addresses"][0]["address"].as_str().unwrap_or_default();
     let addresses: Vec<String> = ingresses.iter().map(|ingress| format!("http://{}", ingress.trim_end_matches(":80"))).collect();
-    assert!(addresses.iter().any(|address| address == shown), "`{shown}` is none of {addresses:?}");
+    assert!(addresses.iter().any(|address| address == shown), "`{shown}` is not one of {addresses:?}");
 
     let visitors = Visitors::start(&ingresses);
     visitors.wait_for_more();
@@ -156,7 +157,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     println!("{answers} requests, {} failed", failed.len());
     assert!(failed.is_empty(), "{} of {answers} requests failed, the first with {:?}", failed.len(), failed[0]);
 
-    // Each node prints its newest requests.
+    // `--tail` applies per node, so this prints the five newest requests of each node.
     let printed = project.ok(&["logs", "--requests", "hello", "--tail", "5", "--json"]);
     let lines: Vec<serde_json::Value> = printed.lines().map(|line| serde_json::from_str(line).expect("each line is JSON")).collect();
     let is_right = |line: &serde_json::Value| {
@@ -168,7 +169,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
     let metrics = project.ok(&["metrics"]);
     assert!(metrics.lines().any(|line| line.starts_with("disco_requests_total{service=\"hello\"") && !line.ends_with(" 0")), "{metrics}");
 
-    // An update waits for a request that takes longer than the fixed part of the drain.
+    // During an update, the old task keeps running for at least 3 s. If a request takes longer than that, the update must wait for it.
     thread::scope(|scope| {
         let slow = scope.spawn(|| get_path(&ingresses[0], "example.org", "/slow"));
         wait_until(SOON, "the task to get the request", || project.ok(&["logs", "hello", "--tail", "3"]).contains("/slow"), String::new);
@@ -179,7 +180,7 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
 
     // If the process that serves visitors is killed, the node starts another one.
     let all = processes(project.path());
-    assert_eq!(all.len(), 3, "each node has a process for visitors");
+    assert_eq!(all.len(), 3, "each node must run `discod ingress`");
     for pid in &all {
         let about = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process runs");
         let (status, limits) = (about("status"), about("limits"));
@@ -190,13 +191,13 @@ fn visitors_reach_a_public_service_on_each_node_and_notice_no_update() {
         assert!(limits.lines().any(|line| line.starts_with("Max data size") && !line.contains("unlimited")), "{limits}");
         kill(*pid);
     }
-    // The nodes may choose other ports now, because other clusters on this machine take and free them.
+    // The nodes may choose other ports now, because other clusters on this machine also open and close ports.
     let shows_page = || self::ingresses(&project).iter().filter(|ingress| is_page(&get(ingress, "example.org"))).count() == 3;
     wait_until(SOON, "each node to show the page again", || !all.iter().any(|pid| is_running(*pid)) && shows_page(), || project.tell());
     declare(&project, "replicas: 1");
     project.ok(&["apply", "--yes"]);
     let all = processes(project.path());
-    wait_until(SOON, "the processes for visitors to end", || !all.iter().any(|pid| is_running(*pid)), || project.tell());
+    wait_until(SOON, "the `discod ingress` processes to end", || !all.iter().any(|pid| is_running(*pid)), || project.tell());
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -206,7 +207,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     declare(&project, "replicas: 3, public: 'example.org'");
     project.ok(&["bootstrap", "--yes"]);
     wait_until(SOON, "each node takes visitors", || ingresses(&project).len() == 3, || project.tell());
-    // The faults happen on one node. The visitors use the other two.
+    // Inject all faults on one node, while the visitors use the other two.
     let status = project.status().expect("the cluster answers");
     let named = |list: &serde_json::Value, key: &str| {
         list.as_array().and_then(|all| all.iter().find(|node| node[key] == "n3")).cloned().expect("the cluster has three nodes")
@@ -216,7 +217,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     let ingresses: Vec<String> = ingresses(&project).into_iter().filter(|ingress| its_ports["http"] != **ingress).collect();
     let running = || project.tasks("hello").into_iter().filter(|task| task.state == "running").collect::<Vec<_>>();
 
-    // Returns how many requests fail from the fault until another task has replaced the one on the node.
+    // Causes a fault, and waits until a new task has replaced the task on `n3`. Returns how many requests failed meanwhile.
     let count = |what: &str, fault: &dyn Fn(u32)| {
         let is_served = || running().len() == 3 && ingresses.iter().all(|ingress| is_page(&get(ingress, "example.org")));
         wait_until(SOON, "both nodes to show the page", is_served, || project.tell());
@@ -235,7 +236,7 @@ fn a_drain_costs_no_request_and_a_kill_only_those_in_progress() {
     assert_eq!(count("a drain", &|_| drop(project.ok(&["node", "drain", "n3"]))), 0);
     project.ok(&["node", "drain", "--off", "n3"]);
     project.ok(&["service", "restart", "hello"]);
-    // Without its program, the node stays dead.
+    // Rename the node's `discod` executable, so that the cluster cannot restart the node after the kill.
     let program = project.instance_at(host).join("discod");
     let kill_node = |_| {
         fs::rename(&program, program.with_extension("away")).expect("the instance has its own program");

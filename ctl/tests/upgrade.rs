@@ -1,4 +1,4 @@
-//! Tests `disco upgrade`: nodes change to another program while clients write, and return to the old program by themselves if the new one
+//! Tests `disco upgrade`: nodes switch to a new program while clients write, and return to the old program by themselves if the new one
 //! fails.
 
 mod common;
@@ -35,13 +35,13 @@ fn cluster(program: &Path) -> Arc<Project> {
     Arc::new(project)
 }
 
-/// For each running instance, the digest of its program. An instance that ends meanwhile is left out.
+/// Returns the digest of each running instance's program. Omits any instance that exits during this call.
 fn programs(project: &Project) -> BTreeMap<String, String> {
     let digest = |pid: u32| Digest::of_file(Path::new(&format!("/proc/{pid}/exe"))).ok();
     project.running().into_iter().filter_map(|(instance, pid)| Some((instance, digest(pid)?.as_str().to_owned()))).collect()
 }
 
-/// For each instance, the process that runs its tasks: its id and the digest of its program.
+/// Returns the process id and the executable's digest of each instance's runner.
 fn runners(project: &Project) -> BTreeMap<PathBuf, (u32, String)> {
     let runner = |instance: PathBuf| {
         let pid = ProcessRecord::read(&instance.join("data/tasks").join(RUNNER_PID)).ok()??.pid;
@@ -56,11 +56,11 @@ fn digest(path: &Path) -> String {
 
 fn all_run(project: &Project, program: &Path) {
     let (wanted, programs) = (digest(program), programs(project));
-    assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "{programs:?} are not three that run {wanted}");
+    assert!(programs.len() == 3 && programs.values().all(|runs| *runs == wanted), "three nodes must run {wanted}: {programs:?}");
 }
 
-/// Clients that write one value after the other. Each client repeats a write with the same request id, at one node after the other, until a
-/// node acknowledges the write.
+/// Clients that write one value after the other. If a write fails, the client retries it on the next node, using the same request id, until
+/// some node acknowledges it.
 struct Writers {
     stop: Arc<AtomicBool>,
     thread: JoinHandle<Vec<u64>>,
@@ -87,7 +87,8 @@ impl Writers {
         Writers { stop, thread }
     }
 
-    /// Stops the clients. Checks that no write failed, and for some clients that the last value is stored.
+    /// Stops the clients. Checks that no write failed. For every eighth client, also checks that the cluster has stored the client's last
+    /// value.
     fn end(self, project: &Project) {
         self.stop.store(true, Ordering::Relaxed);
         let counts = self.thread.join().expect("no write fails");
@@ -98,7 +99,7 @@ impl Writers {
     }
 }
 
-/// Writes values as one client until `stopped` is set. Returns how many.
+/// Writes values as one client until `stopped` is set. Returns the number of writes.
 async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) -> u64 {
     let mut sequence = 0;
     while !stopped.load(Ordering::Relaxed) {
@@ -114,7 +115,7 @@ async fn write(writer: usize, channels: Vec<Channel>, stopped: Arc<AtomicBool>) 
                     [Code::Unavailable, Code::ResourceExhausted, Code::DeadlineExceeded, Code::Cancelled, Code::Unknown]
                         .contains(&status.code())
                         && asked.elapsed() < READY * common::SLOWER,
-                    "write {sequence} of writer {writer} fails: {status}"
+                    "write {sequence} of writer {writer} failed: {status}"
                 ),
             }
             async_io::Timer::after(PAUSE).await;
@@ -154,10 +155,10 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     wait_until(READY, "the service's tasks", || tasks(&project).len() == 3, || project.tell());
     let before = tasks(&project);
     let first_runners = runners(&project);
-    // Each runner changes to the program in the same process, so it stays the parent of its tasks.
+    // Each runner switches to the new executable without starting a new process, so it stays the parent of its tasks.
     let all_renewed = |program: &Path| {
         let wanted = first_runners.iter().map(|(instance, (pid, _))| (instance.clone(), (*pid, digest(program)))).collect();
-        wait_until(READY, "the runners to have the program too", || runners(&project) == wanted, || project.tell());
+        wait_until(READY, "the runners to switch to the program too", || runners(&project) == wanted, || project.tell());
     };
     let writers = Writers::start(&project);
     println!("{}", text(&project.disco(&["upgrade", &newer.to_string_lossy()]).stderr));
@@ -172,11 +173,11 @@ fn no_write_fails_during_an_upgrade_which_can_be_undone_until_it_is_finished() {
     writers.end(&project);
     assert_eq!(tasks(&project), before, "the tasks must continue");
 
-    // After a crash, a node must start with the program of the upgrade, not with the installed one.
+    // After a crash, a node must start with the upgraded program, not with the originally installed one.
     let (instance, pid) = project.running().into_iter().next().expect("three programs run");
     common::kill(pid);
     let is_back = || programs(&project).get(&instance) == Some(&digest(&newer)) && project.pid(&instance) != Some(pid);
-    wait_until(READY, "the killed node, with the new program", is_back, || project.tell());
+    wait_until(READY, "the killed node to restart with the new program", is_back, || project.tell());
     project.wait_for_managers(3, READY);
     project.ok(&["upgrade", "--finish", "--yes"]);
     let refused = project.disco(&["upgrade", "--back"]);
@@ -191,10 +192,10 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
     let good = variant(folder.path(), "same");
     let project = cluster(&good);
     for (bad, why) in
-        [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "another state")]
+        [("crashes", "ended before it was confirmed"), ("hangs", "ended before it was confirmed"), ("differs", "different states")]
     {
         let program = variant(folder.path(), bad);
-        // Only a program that hangs uses up the whole time limit. So the limit is short in this case.
+        // The whole time limit is used up only if the program hangs. Use a short limit in that case, to keep the test fast.
         let within = if bad == "hangs" { "15s" } else { "5m" };
         let output = project.disco(&["upgrade", "--within", within, &program.to_string_lossy()]);
         let said = text(&output.stderr);
@@ -205,7 +206,7 @@ fn a_node_returns_to_its_former_program_if_the_new_one_crashes_hangs_or_computes
         project.ok(&["kv", "set", "colour", bad]);
         assert_eq!(project.ok(&["kv", "get", "colour"]).trim_end(), bad);
     }
-    assert_eq!(states(&project).len(), 1, "the state of the faulty program must be gone");
+    assert_eq!(states(&project).len(), 1, "no manager may keep the state that the faulty program computed");
     project.ok(&["destroy", "--yes"]);
 }
 
@@ -236,7 +237,7 @@ fn an_interrupted_upgrade_can_be_continued_or_undone() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// The digests of the managers' states at one index of the log, without duplicates.
+/// Waits until all managers have applied the same log entries. Returns the distinct digests of their states.
 fn states(project: &Project) -> Vec<u64> {
     let digests = || -> Option<Vec<u64>> {
         let members: Vec<v1::Member> = project.instances().iter().filter_map(|folder| member(folder)).collect();
@@ -274,8 +275,8 @@ fn a_program_that_is_unusable_or_too_old_changes_nothing() {
     project.ok(&["destroy", "--yes"]);
 }
 
-/// Tests the upgrade of a release that cannot replace its own program yet. docs/upgrades.md describes these steps. They replace the
-/// leader's program last.
+/// Tests upgrading from an old release that cannot replace its own program. The test follows the manual steps in docs/upgrades.md, and
+/// replaces the leader's program last.
 #[test]
 fn a_release_without_upgrades_can_be_replaced_manually_while_clients_write() {
     let Some(before) = std::env::var_os("DISCO_BEFORE").map(PathBuf::from) else {

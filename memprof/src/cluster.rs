@@ -1,7 +1,8 @@
-//! A real three-node cluster in a temporary folder, made by the programs under test.
+//! Runs a real three-node cluster in a temporary folder, with the `disco` and `discod` executables that are being measured.
 //!
-//! The programs are copied into the folder first: PSS (proportional set size, see `sampler`) divides a page among all processes that map
-//! the same file, so a second cluster on this machine would make the first one look smaller than it is.
+//! Each cluster gets its own copies of the executables. The reason is how memory is measured: PSS (proportional set size, see `sampler`)
+//! divides each page among all processes that map it. If a second cluster on this machine ran the same files, both clusters would look
+//! smaller than they are.
 
 use crate::watch::{addresses, instances, tasks_of};
 use rustix::process::{Pid, Signal, kill_process};
@@ -19,7 +20,7 @@ use std::{
 const STEP_LIMIT: Duration = Duration::from_secs(600);
 const POLL: Duration = Duration::from_millis(100);
 const COPY_BYTES: usize = 16 * 1024;
-/// The function `init()`, which client.js and cluster.js need.
+/// The function `init()`, which both client.js and cluster.js need.
 const INIT_JS: &str = r#"
 export async function init() {
     const provider = await LocalProvider.init({ name: "local" });
@@ -75,7 +76,7 @@ pub enum ClusterError {
     /// There is no leader to measure, because a new one is being elected.
     #[error("the cluster has no leader")]
     Leaderless,
-    /// The folder names no process for this instance.
+    /// The project folder has no pid file for this node's instance.
     #[error("no pid file for node {0}")]
     NoProcess(String),
 }
@@ -120,7 +121,7 @@ pub struct Task {
 pub struct Node {
     /// Node id.
     pub id: String,
-    /// The name that people use.
+    /// The node's human-readable name.
     pub name: String,
     /// host:port
     pub address: String,
@@ -158,7 +159,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Makes a folder with copies of `disco` and `discod` from `bin_dir` and the scripts that `disco init` writes.
+    /// Makes a folder, copies `disco` and `discod` into it from `bin_dir`, and runs `disco init` there.
     pub fn init(bin_dir: &Path) -> Result<Cluster, ClusterError> {
         let folder = tempfile::Builder::new().prefix("disco-memprof-").tempdir();
         let folder = folder.map_err(|source| file_error("make a folder in", &std::env::temp_dir(), source))?;
@@ -170,7 +171,7 @@ impl Cluster {
                 .map_err(|source| file_error("copy", &bin_dir.join(name), source))?;
         }
         cluster.disco(&["init", "--provider", "local"])?;
-        // The cluster.js of `disco init` declares an example service. Replace it: each scenario declares its own services.
+        // The cluster.js that `disco init` writes declares an example service. Replace it: each scenario declares its own services.
         cluster.write_script("")?;
         Ok(cluster)
     }
@@ -201,7 +202,7 @@ impl Cluster {
         fs::copy(from, self.dir().join(name)).map(drop).map_err(|source| file_error("copy", from, source))
     }
 
-    /// Writes a cluster.js and applies it. When this returns, everything that it declares runs.
+    /// Writes a cluster.js and applies it. Returns when all services that the script declares are running.
     pub fn apply(&self, functions: &str) -> Result<(), ClusterError> {
         self.write_script(functions)?;
         self.disco(&["apply", "--yes"]).map(drop)
@@ -249,7 +250,8 @@ impl Cluster {
 
     /// The cluster's current status, read linearizably.
     pub fn status(&self) -> Result<Status, ClusterError> {
-        // `disco status` also exits with an error if the cluster is unhealthy, so check whether it printed a status, not its exit code.
+        // `disco status` also exits with an error if the cluster is unhealthy, so ignore the exit code and check whether it printed a
+        // status.
         let args = ["status", "--json"];
         let output = self.output(&args)?;
         if output.stdout.is_empty() {
@@ -308,7 +310,7 @@ impl Cluster {
         self.status()?.leader_node().cloned().ok_or(ClusterError::Leaderless)
     }
 
-    /// All task processes of this cluster, even those that the cluster does not know.
+    /// All task processes of this cluster, even those that the cluster does not know about.
     pub fn task_processes(&self) -> Vec<u32> {
         tasks_of(&addresses(&self.dir()))
     }
@@ -333,7 +335,8 @@ impl Drop for Cluster {
         let addresses = addresses(&self.dir());
         // If the cluster does not answer, the code below ends its processes.
         let _ = self.disco(&["destroy", "--yes"]);
-        // List the tasks only now: other programs may have got the process ids of those that `destroy` has ended.
+        // List the tasks only after `destroy`. An earlier list would contain the ids of tasks that have ended since, and other programs may
+        // have reused those ids.
         for pid in tasks_of(&addresses).into_iter().filter_map(|pid| Pid::from_raw(pid.cast_signed())) {
             let _ = kill_process(pid, Signal::KILL);
         }
@@ -345,8 +348,9 @@ impl Drop for Cluster {
     }
 }
 
-/// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one unit (a folio), and maps a
-/// folio as a whole. So larger writes would make a running process look larger.
+/// Copies a program in small writes, as a node copies its own program. The page cache stores each write as one block of pages (a folio),
+/// and the kernel maps a whole folio when a process touches any part of it. Larger writes would therefore make a running process look
+/// larger.
 pub(crate) fn copy_program(from: &Path, to: &Path) -> io::Result<()> {
     let mut target = File::create_new(to)?;
     for block in fs::read(from)?.chunks(COPY_BYTES) {

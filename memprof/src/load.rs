@@ -1,7 +1,7 @@
-//! Sends requests to a leader over mutual TLS. The plan sets the number of connections, the requests per second and the share of writes.
+//! Sends requests to a leader over mutual TLS. A [`Plan`] sets the number of connections, the requests per second and the share of writes.
 //!
-//! Requests are due at fixed times and spread evenly over the connections. A connection that is late sends its next request at once. So the
-//! load has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
+//! Requests are due at fixed times and spread evenly over the connections. A connection that falls behind schedule sends its next request
+//! at once. The load therefore has the planned rate unless the leader is too slow. In that case, the report shows a lower rate.
 
 use proto::{
     Channel, ChannelLimits, Spawner,
@@ -23,8 +23,8 @@ use std::{
 
 /// Number of different keys that are written. It is small, so that the load measures requests and not a growing state.
 const KEYS: u64 = 64;
-/// Maximum number of open requests on one connection. With more than one, a slow answer does not delay the other requests. This limit
-/// matters if the leader is too slow: without the limit, more and more requests would wait.
+/// The number of lanes of each connection. A lane is an async task that sends one request at a time. With several lanes, a slow answer does
+/// not delay the connection's other requests. The number is limited so that open requests do not pile up if the leader is too slow.
 const LANES: u32 = 4;
 
 /// The PEM files of the administrator who sends the requests.
@@ -39,9 +39,9 @@ pub struct Identity {
 
 /// The requests to send.
 pub struct Plan {
-    /// Connections, each with its own TLS session.
+    /// The number of connections, each with its own TLS session.
     pub connections: u32,
-    /// Requests a second over all connections.
+    /// Requests per second, over all connections together.
     pub requests_per_second: u32,
     /// One in this many requests is a durable write. The others are linearizable reads.
     pub one_write_in: u32,
@@ -52,7 +52,7 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Number of requests in all.
+    /// The total number of requests.
     pub fn planned(&self) -> u64 {
         u64::from(self.requests_per_second) * u64::from(self.seconds)
     }
@@ -74,7 +74,7 @@ pub struct Report {
 }
 
 impl Report {
-    /// Answers a second.
+    /// Answers per second.
     pub fn rate(&self) -> f64 {
         self.answered as f64 / self.took.as_secs_f64().max(0.001)
     }
@@ -106,7 +106,7 @@ pub enum LoadError {
 /// Sends the planned requests to `address` and returns after the last answer.
 ///
 /// # Errors
-/// The certificate or key cannot be used. Refused requests are in the report instead.
+/// The certificate or key cannot be used. A refused request is not an error here: it is counted in the report.
 pub fn run(address: &str, identity: &Identity, plan: &Plan) -> Result<Report, LoadError> {
     let tls = tls(identity)?;
     let executor = Arc::new(smol::Executor::new());
@@ -141,7 +141,7 @@ pub(crate) fn write(address: &str, identity: &Identity, op: Op) -> Result<(), Lo
     answer.map(drop).map_err(|status| LoadError::Refused(status.message().to_owned()))
 }
 
-/// TLS settings that show this administrator's certificate.
+/// TLS settings that present this administrator's certificate.
 ///
 /// # Errors
 /// The certificate or key cannot be used.
@@ -196,7 +196,8 @@ impl Iterator for Turns {
     }
 }
 
-/// A new client id. The cluster recognizes a repeated write by client id and number, so each client here needs an id of its own.
+/// A new client id. The cluster recognizes a repeated write by its client id and sequence number, so each client here needs an id of its
+/// own.
 pub(crate) fn new_client() -> u64 {
     static NEXT: AtomicU32 = AtomicU32::new(0);
     u64::from(std::process::id()) << 32 | u64::from(NEXT.fetch_add(1, Ordering::Relaxed))

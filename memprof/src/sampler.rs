@@ -1,9 +1,10 @@
 //! Measures the memory and CPU time of a node as the kernel counts them.
 //!
-//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. So VmRSS is inexact, and too high for a
-//! daemon whose script executor runs the same program. `smaps_rollup` walks the page tables: PSS gives each process its share of a shared
-//! page, and the sum over a process tree is the memory that the machine really needs for it. That sum is the *footprint*. No privileges are
-//! needed: users may read these files for their own processes.
+//! The kernel updates VmRSS in batches per thread, and counts a shared page once per process. VmRSS is therefore inexact, and the sum is
+//! too high when a daemon and its script executor run the same program. This module reads `/proc/PID/smaps_rollup` instead, which the
+//! kernel produces by walking the page tables. That file reports the PSS (proportional set size), in which each process gets only its share
+//! of a shared page. So the sum of PSS over a process tree is the memory that the tree really takes. That sum is the *footprint*. No
+//! privileges are needed: users may read these files for their own processes.
 
 use crate::node::{Node, Stat, is_executor};
 use nix::{time::ClockId, unistd::Pid};
@@ -17,7 +18,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The time between two samples. A budget for a peak is valid only for this interval, because shorter peaks between samples are missed.
+/// The time between two samples. Sampling can miss peaks that are shorter than this, so the budgets for peaks depend on this value.
 pub const INTERVAL: Duration = Duration::from_millis(100);
 
 /// One process at one moment. Sizes are in bytes.
@@ -27,7 +28,7 @@ pub struct Process {
     pub pss: u64,
     /// All pages that it maps.
     pub rss: u64,
-    /// Pages that belong to no file.
+    /// Its anonymous pages, which are not backed by a file.
     pub anonymous: u64,
     /// Its largest resident set so far.
     pub high_water: u64,
@@ -35,7 +36,7 @@ pub struct Process {
     pub threads: u64,
     /// CPU time since it started, including that of ended threads.
     pub cpu: Duration,
-    /// How often its living threads went to sleep voluntarily. Each time is one wake-up.
+    /// How often its live threads have gone to sleep voluntarily. Each sleep counts as one wake-up.
     pub sleeps: u64,
 }
 
@@ -70,8 +71,8 @@ impl Process {
     }
 }
 
-/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat counts only hundredths of a
-/// second and rounds two values down (utime, stime): over ten seconds, that is an error of a fifth of a percent.
+/// Reads the process's CPU clock, which counts nanoseconds (clock_getcpuclockid(3)). /proc/PID/stat would be too coarse: it rounds both
+/// `utime` and `stime` down to hundredths of a second. Over ten seconds, that is an error of up to 0.2 % of a core.
 fn cpu_time(pid: u32) -> io::Result<Duration> {
     let pid = i32::try_from(pid).map_err(io::Error::other)?;
     let clock = ClockId::pid_cpu_clock_id(Pid::from_raw(pid))?;
@@ -80,11 +81,12 @@ fn cpu_time(pid: u32) -> io::Result<Duration> {
 
 /// Resets a process's VmHWM, so that the kernel measures the peak from now on (proc(5), clear_refs).
 pub fn forget_peak(pid: u32) {
-    // If the kernel does not support this, the peak since the start remains, which is the stricter figure.
+    // Ignore errors. If the kernel cannot reset the peak, it keeps the peak since the process started. That value is never lower, so the
+    // check can only become stricter.
     let _ = fs::write(format!("/proc/{pid}/clear_refs"), "5");
 }
 
-/// All processes of a node at one moment: the root and those that belong to it.
+/// All processes of a node at one moment: the root process (usually the daemon) and its helpers.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Sample {
     /// Time since the sampler started.
@@ -152,13 +154,13 @@ pub struct Measured {
     pub footprint_median: u64,
     /// Footprint of the last sample, in bytes.
     pub footprint_last: u64,
-    /// How much anonymous memory grew because of repeated work, in bytes; 0 if no work was repeated.
+    /// The growth of anonymous memory caused by repeated work, in bytes; 0 if no work was repeated.
     pub growth: u64,
     /// Largest resident set of the root, in bytes.
     pub rss: u64,
     /// Largest sum of anonymous pages, in bytes.
     pub anonymous: u64,
-    /// Median of these sums, in bytes. This figure varies least, so it shows even a small leak.
+    /// Median sum of anonymous pages, in bytes. This figure varies least, so it shows even a small leak.
     pub anonymous_median: u64,
     /// VmHWM of the root, in bytes: its peak since it started, including peaks between two samples.
     pub peak: u64,
@@ -206,7 +208,7 @@ fn median(samples: &[Sample], of: fn(&Sample) -> u64) -> u64 {
     values.get(values.len() / 2).copied().unwrap_or_default()
 }
 
-/// Samples one process tree on its own thread, until it is stopped or the tree is gone.
+/// Samples one process tree from a background thread, until the sampler is stopped or the tree is gone.
 pub struct Sampler {
     pid: u32,
     shared: Arc<Shared>,
@@ -235,13 +237,13 @@ impl Sampler {
         self.pid
     }
 
-    /// Whether the root lives and is being sampled.
+    /// Whether the root process is alive and being sampled.
     pub fn alive(&self) -> bool {
         self.thread.as_ref().is_some_and(|thread| !thread.is_finished())
     }
 
-    /// Waits for a sample that satisfies `wanted`, and returns it with the time that this took. `None`: `limit` is over, or the
-    /// tree is gone.
+    /// Waits for a sample that satisfies `wanted`, and returns the sample and the time that was spent waiting. Returns `None` if `limit`
+    /// has passed or the root process has ended.
     pub fn wait_for(&self, limit: Duration, wanted: impl Fn(&Sample) -> bool) -> Option<(Sample, Duration)> {
         let began = Instant::now();
         let mut samples = self.shared.samples.lock().expect("the sampling thread does not panic");
@@ -261,7 +263,7 @@ impl Sampler {
         }
     }
 
-    /// Stops and returns all samples.
+    /// Stops sampling, and returns all samples.
     pub fn finish(mut self) -> Vec<Sample> {
         self.stop();
         std::mem::take(&mut *self.shared.samples.lock().expect("the sampling thread does not panic"))

@@ -1,6 +1,7 @@
-//! Figures by commit: one JSON line for each run, drawn in the terminal and as an SVG.
+//! Records the measurements of each run as one JSON line, and draws their history in the terminal or as an SVG.
 //!
-//! A budget shows when a node takes too much memory. Only the figures of many runs show that a node's memory grows a little each week.
+//! The limits in `budgets.toml` catch a node that takes too much memory, but not memory use that creeps up from week to week. The history
+//! makes such slow growth visible.
 
 use crate::scenarios::Outcome;
 use serde::{Deserialize, Serialize};
@@ -15,13 +16,13 @@ use std::{
 /// One run of some scenarios.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Run {
-    /// What `--version` of the measured program prints: version, commit, target.
+    /// The measured program's `--version` output: version, commit, target.
     pub build: String,
     /// For each state of the cluster, the largest value of each figure among all nodes.
     pub phases: BTreeMap<String, Figures>,
 }
 
-/// The figures that are kept of a measurement.
+/// The values of a measurement that are recorded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Serialize, Deserialize)]
 pub struct Figures {
     /// Bytes.
@@ -34,12 +35,12 @@ pub struct Figures {
     pub threads: u64,
     /// Percent of one core.
     pub cpu_percent: f64,
-    /// Wake-ups a second.
+    /// Wake-ups per second.
     pub wakeups_per_second: f64,
 }
 
 impl Run {
-    /// Keeps the largest value of each figure among all nodes, for each state.
+    /// For each state, keeps the largest value of each figure among all nodes.
     pub fn of(build: &str, outcomes: &[Outcome]) -> Run {
         let mut phases: BTreeMap<String, Figures> = BTreeMap::new();
         for Outcome { phase, measured, .. } in outcomes {
@@ -73,7 +74,7 @@ fn round(number: f64) -> f64 {
 /// Reads runs from a file's text, oldest first.
 ///
 /// # Errors
-/// A line is not a run.
+/// A line cannot be parsed as a [`Run`].
 pub fn parse(text: &str) -> Result<Vec<Run>, serde_json::Error> {
     text.lines().filter(|line| !line.trim().is_empty()).map(serde_json::from_str).collect()
 }
@@ -91,7 +92,7 @@ impl Series<'_> {
     }
 }
 
-/// The target in a build like `0.1.0 (commit, target)`. Figures of different targets cannot be compared.
+/// Extracts the target triple from a version string like `0.1.0 (commit, target)`. Figures of different targets cannot be compared.
 fn target(build: &str) -> &str {
     build.rsplit_once(", ").map_or("unknown", |(_, rest)| rest.trim_end_matches(')'))
 }
@@ -116,7 +117,8 @@ pub fn terminal(runs: &[Run]) -> String {
             let _ = writeln!(out, "{}, footprint in MB", row.target);
             before = row.target;
         }
-        // The scale begins at zero, which is drawn as a bar of one eighth. So a doubled value does not look twice as high.
+        // The scale begins at zero, but zero is drawn as the smallest bar, which is one eighth high. So the bar for a doubled value is less
+        // than twice as high.
         let most = row.megabytes.iter().copied().fold(f64::MIN_POSITIVE, f64::max);
         let bars: String = row.megabytes.iter().map(|mb| BARS[((mb / most) * 7.0).round() as usize]).collect();
         let _ = writeln!(out, "  {:22} {bars} {:.2} → {:.2}", row.phase, row.megabytes[0], row.last());

@@ -1,7 +1,8 @@
-//! Compares a measurement with its budget: the memory that a node takes, and the memory that repeated work leaves behind.
+//! Compares a measurement with its budget. There are two limits: how much memory a node takes, and how much this memory grows when work is
+//! repeated.
 //!
-//! The limits are in `budgets.toml` and not in code, so that a change of the promised memory is easy to see. Other programs on the machine
-//! affect times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
+//! The limits are in `budgets.toml` and not in code, so that any change to them is easy to spot. Other programs on the machine affect
+//! times, CPU shares and medians, but have little effect on memory. So only memory can make a test fail.
 
 use crate::sampler::Measured;
 use serde::Deserialize;
@@ -9,15 +10,15 @@ use std::{collections::BTreeMap, fmt};
 
 /// The highest budget allowed for a lasting state of a node, such as `idle-leader`, in bytes.
 const STATE_MAX: u64 = 10_000_000;
-/// The highest budget of a peak, in bytes.
+/// The highest budget allowed for a short peak, in bytes.
 const PEAK_MAX: u64 = 18_000_000;
-/// The name and the highest budget of the only peak that may exceed `PEAK_MAX`. The process that copies a volume needs more, because it
-/// keeps the index of the repository in memory.
+/// The only peak that may exceed `PEAK_MAX`: its name, and the highest budget allowed for it. The process that copies a volume needs more,
+/// because it keeps the index of the repository in memory.
 const COPYING_MAX: (&str, u64) = ("node-that-copies", 24_000_000);
-/// How much anonymous memory may grow because of repeated work, in bytes. More than this counts as endless growth.
+/// The maximum growth of anonymous memory when work is repeated, in bytes. More growth than this is treated as a leak.
 const GROWTH_MAX: u64 = 262_144;
-/// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests to
-/// lower the budget.
+/// A budget should be about a megabyte above the measured value. If the difference is larger than this constant, `memprof` suggests
+/// lowering the budget.
 const LOOSE: u64 = 2_000_000;
 
 /// The limit of one state.
@@ -25,7 +26,8 @@ const LOOSE: u64 = 2_000_000;
 pub struct Budget {
     /// The most that the node's processes may take together, in bytes.
     pub footprint_max: u64,
-    /// The budget is for a peak: memory that the daemon used only between two samples counts, too.
+    /// Whether the budget is for a short peak. If so, the daemon's peak RSS is checked too, because that figure also covers the time
+    /// between samples.
     pub is_peak: bool,
 }
 
@@ -62,7 +64,7 @@ impl Budget {
         exceeded.map(|(what, is, max)| breach(what, megabytes(is), megabytes(max))).collect()
     }
 
-    /// Suggests to lower the budget if it is far above `largest`, the most that was measured in its state.
+    /// Suggests lowering the budget if it is far above `largest`, the highest value measured in this phase.
     pub fn loose_budget_note(&self, phase: &str, largest: u64) -> Option<String> {
         let (most, budget) = (megabytes(largest), megabytes(self.footprint_max));
         let note = || format!("{phase} used at most {most}, but its budget is {budget}; lower the budget in budgets.toml");
@@ -75,12 +77,12 @@ impl Budget {
     }
 }
 
-/// Bytes as megabytes for people, with three decimal places so that different numbers look different.
+/// Formats bytes as megabytes, with three decimal places so that small differences remain visible.
 pub fn megabytes(bytes: u64) -> String {
     format!("{:.3} MB", bytes as f64 / 1e6)
 }
 
-/// All limits, by architecture (with Rust's names).
+/// All limits, by architecture (named as in `std::env::consts::ARCH`).
 #[derive(Clone, Debug, PartialEq, Deserialize)]
 #[serde(transparent)]
 pub struct Budgets(BTreeMap<String, Lines>);
@@ -122,7 +124,8 @@ impl Budgets {
     /// Reads the text of a budget file.
     ///
     /// # Errors
-    /// The text has unknown fields or wrong types (the error names them and their line), or budgets above the promised maximum.
+    /// The text has an unknown field, a value of the wrong type, or a budget above the promised maximum. In the first two cases, the error
+    /// says what is wrong and on which line.
     pub fn parse(text: &str) -> Result<Budgets, BudgetError> {
         let budgets: Budgets = toml::from_str(text)?;
         for (architecture, lines) in &budgets.0 {

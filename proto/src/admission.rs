@@ -1,4 +1,5 @@
-//! Keeps track of one listening socket's connections and closes those that `eviction` selects.
+//! Keeps track of one listening socket's connections, and closes the connections that `eviction` selects.
+//! A connection passes through several stages (see `Stage`). Each stage has a limited number of slots, which this file calls places.
 
 use std::{
     fmt,
@@ -14,12 +15,12 @@ use crate::{
     source::Source,
 };
 
-/// While memory is short, the number of places at each stage before `Stage::Known` is divided by this number.
+/// While memory is short, the number of places at each stage except `Stage::Known` is divided by this constant.
 const SHORT_SHARE: usize = 4;
 
 pub(crate) struct Admission {
     limits: ServerLimits,
-    /// Each connection's sender. Dropping it closes the connection.
+    /// Holds a channel sender for each connection. Dropping the sender tells the connection to close.
     table: Mutex<Table<Sender<()>>>,
 }
 
@@ -47,12 +48,13 @@ impl Admission {
         (capacity, is_short)
     }
 
-    /// Gives a new connection a place. If all places are taken, this may close other connections. `None`: there is no place. A connection
-    /// through a socket file has no `source`, and its `party` is the local user.
+    /// Gives a new connection a place. If all places are taken, this may close other connections. Returns `None` if there is no place. A
+    /// connection through a Unix domain socket has no `source`, and its `party` is the local user.
     pub(crate) fn accept(self: &Arc<Admission>, source: Option<Source>, party: Party) -> Option<Place> {
         let (capacity, is_short) = self.capacity();
         let mut table = self.table();
-        // A TLS handshake takes memory too. So while memory is short, refuse all new connections if all places for known callers are taken.
+        // A TLS handshake takes memory too. While memory is short, therefore, refuse new connections once all places for known callers are
+        // taken.
         if is_short && table.count(Stage::Known) >= capacity.known {
             return None;
         }
@@ -82,7 +84,7 @@ impl Drop for Place {
 }
 
 impl Place {
-    /// Returns when this connection has to close to make room for another one.
+    /// Waits until this connection has to close to make room for another one.
     pub(crate) async fn evicted(&self) {
         // Nothing is ever sent: the table closes the channel by dropping the sender.
         let _ = self.closed.recv().await;
@@ -95,17 +97,18 @@ impl Place {
         party.is_some_and(|party| table.advance(self.id, stage, party, capacity, Instant::now()).is_ok())
     }
 
-    /// Call this once the whole ClientHello has arrived. `false`: there is no place for the handshake.
+    /// Call this once the whole ClientHello has arrived. Returns `false` if there is no place for the handshake.
     pub(crate) fn begin_handshake(&self) -> bool {
         self.advance(Stage::Handshake, None)
     }
 
-    /// Call this once the handshake is over. `caller`: the server's number for a caller that it knows. `false`: there is no place.
+    /// Call this once the handshake is over. `caller` is the caller's id if the service knows the caller, and `None` otherwise. Returns
+    /// `false` if there is no place.
     pub(crate) fn begin_serving(&self, caller: Option<u64>) -> bool {
         self.advance(if caller.is_some() { Stage::Known } else { Stage::Unknown }, caller)
     }
 
-    /// A handle with which the server can say whether it knows the caller.
+    /// Returns a handle that lets a service report whether it knows the caller.
     pub(crate) fn caller_status(self: &Arc<Place>) -> CallerStatusHandle {
         CallerStatusHandle(Arc::downgrade(self))
     }
@@ -120,7 +123,7 @@ impl Place {
         OpenRequest(Arc::clone(self))
     }
 
-    /// Returns when the connection has had no open request for longer than its limit.
+    /// Waits until the connection has been idle (without an open request) for longer than its limit.
     pub(crate) async fn idle_too_long(&self) {
         let limits = &self.admission.limits;
         loop {
@@ -133,13 +136,13 @@ impl Place {
     }
 }
 
-/// Lets the server say whether a caller still belongs to the cluster: TLS only checks the certificate. Every request carries a
-/// `CallerStatusHandle` in its extensions.
+/// Lets a service report whether a caller still belongs to the cluster. The server cannot find that out by itself, because TLS only checks
+/// the certificate. Every request carries a `CallerStatusHandle` in its extensions.
 #[derive(Clone, Debug)]
 pub struct CallerStatusHandle(Weak<Place>);
 
 impl CallerStatusHandle {
-    /// Sets whether the server knows the caller. Unknown callers cannot take the place of a known one.
+    /// Marks the caller as known or unknown. Unknown callers cannot take the place of a known one.
     pub fn set(&self, known: bool) {
         let Some(place) = self.0.upgrade() else { return };
         match known {
@@ -151,7 +154,7 @@ impl CallerStatusHandle {
     }
 }
 
-/// A request that counts as open until its whole reply has been sent, even if the reply is a stream, or until the caller is gone.
+/// An open request. A request counts as open until its whole reply (which may be a stream) has been sent, or until the caller is gone.
 pub(crate) struct OpenRequest(Arc<Place>);
 
 impl Drop for OpenRequest {

@@ -1,8 +1,9 @@
 //! Connections to a node that cannot accept incoming connections, for example because it is behind a router.
 //!
-//! The client asks that node for a connection, over a stream that the node has opened. The node then connects to the client's port, and
-//! sends `CALLBACK_GREETING` and the id from the request. After that, the two change roles: the client begins the TLS handshake, and the
-//! node serves the connection as if it had accepted it. The id serves only to find the waiting client. TLS proves who is at the other end.
+//! The client asks that node to call back. The request carries a random id, and is sent over a stream that the node opened earlier. The
+//! node then connects to the client's port, and sends `CALLBACK_GREETING` and the id. After that, the two sides swap roles: the client
+//! begins the TLS handshake, and the node serves the connection as if it had accepted it. The id is used only to find the waiting client.
+//! It is not a credential, because TLS authenticates both sides.
 
 use std::{
     collections::BTreeMap,
@@ -17,20 +18,21 @@ use smol::{
     channel::{Receiver, Sender},
 };
 
-/// The first byte of a connection that answers a request for a callback. No TLS record begins with this byte.
+/// The first byte that a node sends when it calls back. No TLS record begins with this byte.
 pub(crate) const CALLBACK_GREETING: u8 = b'C';
 
-/// A random number that identifies one request for a callback.
+/// A random number that identifies one callback request.
 pub type CallbackId = [u8; 16];
 
-/// The callbacks of one port, in both directions. Clones share them.
+/// The state of one port's callbacks: the callbacks that this process has requested, and those that it makes for other nodes. Clones share
+/// this state.
 #[derive(Clone)]
 pub struct Callbacks(Arc<Shared>);
 
 struct Shared {
-    /// The channels of this process that wait for a connection.
+    /// The callbacks that this process has requested and still waits for, by id.
     expected: Mutex<BTreeMap<CallbackId, Sender<Async<TcpStream>>>>,
-    /// Connections that this process has made, and that its server must serve.
+    /// Connections that this process has opened to call back. They wait here until this process's server picks them up.
     made: (Sender<Async<TcpStream>>, Receiver<Async<TcpStream>>),
 }
 
@@ -47,8 +49,8 @@ impl fmt::Debug for Callbacks {
 }
 
 impl Callbacks {
-    /// Answers the request `id` of the node at `address`. The connection is then served by the server whose `ServerLimits` contain this
-    /// `Callbacks` value.
+    /// Calls back the node at `address`, in answer to its request `id`. The connection is then served by the server whose `ServerLimits`
+    /// contain this `Callbacks` value.
     ///
     /// # Errors
     /// The address cannot be reached.
@@ -58,28 +60,28 @@ impl Callbacks {
         self.0.made.0.send(socket).await.map_err(|error| error.to_string())
     }
 
-    /// Waits for the next connection of [`Callbacks::call_back`].
+    /// Waits for the next connection opened by [`Callbacks::call_back`].
     pub(crate) async fn next_made(&self) -> Async<TcpStream> {
         self.0.made.1.recv().await.expect("this value has the sender")
     }
 
-    /// Sends `id` to `requests`, and waits for the connection. The caller limits the time.
+    /// Sends `id` to `requests`, and waits for the other node to call back. This function has no timeout, so the caller must apply one.
     pub(crate) async fn request(&self, requests: &Sender<CallbackId>, id: CallbackId) -> Result<Async<TcpStream>, String> {
         let (sender, socket) = smol::channel::bounded(1);
         self.expected().insert(id, sender);
         let _expecting = Expecting(self, id);
-        let gone = "the node cannot be called, and its own connection has ended";
+        let gone = "the node does not accept incoming connections, and its stream for callback requests has ended";
         requests.send(id).await.map_err(|_| gone)?;
         Ok(socket.recv().await.map_err(|_| gone)?)
     }
 
-    /// Passes an accepted connection that begins with `CALLBACK_GREETING` to the channel that waits for it.
+    /// Takes an accepted connection that begins with `CALLBACK_GREETING`, and passes it to the channel that is waiting for it.
     pub(crate) async fn accept(&self, mut socket: Async<TcpStream>) -> io::Result<()> {
         let mut greeting = [0; 1 + size_of::<CallbackId>()];
         socket.read_exact(&mut greeting).await?;
         let [_, id @ ..] = greeting;
         let waiting = self.expected().remove(&id);
-        waiting.and_then(|channel| channel.try_send(socket).ok()).ok_or_else(|| io::Error::other("this node expects no such callback"))
+        waiting.and_then(|channel| channel.try_send(socket).ok()).ok_or_else(|| io::Error::other("unexpected callback id"))
     }
 
     fn expected(&self) -> MutexGuard<'_, BTreeMap<CallbackId, Sender<Async<TcpStream>>>> {
@@ -87,7 +89,7 @@ impl Callbacks {
     }
 }
 
-/// Removes a request when its channel no longer waits.
+/// When dropped, removes its request from `expected`, because nothing waits for that callback any more.
 struct Expecting<'a>(&'a Callbacks, CallbackId);
 
 impl Drop for Expecting<'_> {

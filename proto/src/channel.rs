@@ -1,7 +1,8 @@
-//! The client side: one connection to one address, made with the first call and made again after it breaks.
+//! The client side: one connection to one address. The first call opens the connection. If the connection breaks, the next call opens a new
+//! one.
 //!
-//! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts to connect, and
-//! later calls wait for that attempt. If it fails, all of them fail. An error names the address and the cause.
+//! tonic's generated clients send their calls through a [`Channel`]. If there is no open connection, the first call starts a connection
+//! attempt, and later calls wait for it. If the attempt fails, all waiting calls fail. An error names the address and the cause.
 
 use std::{
     future::Future,
@@ -37,7 +38,8 @@ use crate::{
 
 const WINDOW_BYTES: u32 = 64 * 1024;
 const SEND_BUFFER_BYTES: usize = 64 * 1024;
-/// How long a failed call waits for its connection to end. The connection's error names the cause better than the call's own error.
+/// How long a failed call waits to see whether its connection ends too. If so, the connection's error describes the cause better than the
+/// call's own error.
 const CAUSE_WAIT: Duration = Duration::from_millis(100);
 
 /// Limits of one channel.
@@ -67,7 +69,8 @@ impl Default for ChannelLimits {
     }
 }
 
-/// A connection to one address. Clones are cheap and share the connection. It closes when the last clone is dropped and no call is open.
+/// A connection to one address. Clones are cheap and share the connection. The connection closes once the last clone has been dropped and
+/// no call is open.
 #[derive(Clone)]
 pub struct Channel {
     shared: Arc<Shared>,
@@ -78,15 +81,15 @@ struct Shared {
     address: Arc<str>,
     target: Target,
     limits: ChannelLimits,
-    /// How many attempts to connect have failed so far. A call that waited for the lock compares this number, to find out whether an
-    /// attempt failed in the meantime.
+    /// How many attempts to connect have failed so far. A call reads this number before and after it waits for the lock on `state`. If the
+    /// number has changed, another call's attempt has just failed.
     failures: AtomicU64,
     state: Mutex<State>,
 }
 
 enum Target {
     Tcp(Arc<ClientConfig>),
-    /// The other node opens the connection when it receives an id through the `Sender`.
+    /// Sending an id through the `Sender` asks the other node to call back, that is, to open the connection.
     Callback(Arc<ClientConfig>, Callbacks, Sender<CallbackId>),
     Unix(PathBuf),
 }
@@ -108,18 +111,18 @@ struct Connection {
 
 struct ConnectionEnd {
     cause: OnceLock<String>,
-    /// Nothing is sent. The channel closes when `cause` is set, which wakes the receivers.
+    /// Nothing is ever sent on this channel. It closes when `cause` is set, which wakes the receivers.
     end_receiver: smol::channel::Receiver<()>,
 }
 
 impl Channel {
-    /// A channel to a node's port (`host:port`). It connects with the first call.
+    /// A channel to a node's port (`host:port`). It connects on the first call.
     pub fn tcp(spawner: Spawner, address: String, tls: Arc<ClientConfig>, limits: ChannelLimits) -> Channel {
         Channel::new(spawner, address.into(), Target::Tcp(tls), limits)
     }
 
-    /// A channel to a node that cannot accept connections at `address`. Ids sent to `requests` reach that node, which answers with
-    /// [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
+    /// A channel to a node that cannot accept connections at `address`. Each callback id sent to `requests` must be delivered to that node,
+    /// which then runs [`Callbacks::call_back`]. `callbacks` belongs to this process's own port.
     pub fn by_callback(
         spawner: Spawner,
         address: String,
@@ -158,13 +161,13 @@ impl Channel {
         PeerClient::new(self.clone()).max_decoding_message_size(bytes).max_encoding_message_size(bytes)
     }
 
-    /// The value that identifies this TLS connection; connects first if necessary. A signature that covers this value is valid
-    /// until the connection breaks.
+    /// Returns the value that identifies this TLS connection, and connects first if necessary. A signature that covers this value is valid
+    /// only on this connection.
     ///
     /// # Errors
     /// The address cannot be reached, or the channel uses a Unix domain socket.
     pub async fn session(&self) -> Result<Session, Status> {
-        // Box this future, as `call` does: the state of an attempt to connect is large, and would be part of the caller's future.
+        // Box this future, as `call` does. It is large, and would otherwise inflate the caller's future.
         let connection = Box::pin(self.shared.open_connection()).await?;
         connection.session.ok_or_else(|| Status::failed_precondition("a Unix domain socket has no TLS session"))
     }
@@ -254,7 +257,7 @@ impl Shared {
         if let Some(connection) = state.connection.as_ref().filter(|connection| !connection.sender.is_closed()) {
             return Ok(connection.clone());
         }
-        // Another call tried to connect while this one waited for the lock, and failed. Return the same error instead of trying again.
+        // Another call tried to connect and failed while this one was waiting for the lock. Return the same error instead of trying again.
         if self.failures.load(Ordering::Acquire) != failures_before {
             return Err(self.unreachable(&state.last_failure));
         }
@@ -295,7 +298,7 @@ impl Shared {
             Target::Tcp(tls) => (tls, dial(&self.address).await?),
             Target::Callback(tls, callbacks, requests) => {
                 let mut id = CallbackId::default();
-                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "the kernel gives no random numbers")?;
+                tls.crypto_provider().secure_random.fill(&mut id).map_err(|_| "cannot get random numbers from the kernel")?;
                 (tls, callbacks.request(requests, id).await?)
             }
             Target::Unix(path) => {
@@ -344,14 +347,14 @@ impl Shared {
 }
 
 impl Connection {
-    /// Why a call failed: the error that ended the connection if it ended, else the call's own error.
+    /// Returns why a call failed. If the connection has ended, this is the error that ended it. Otherwise it is the call's own error.
     async fn cause(&self, error: &hyper::Error) -> String {
         let _ = with_timeout(CAUSE_WAIT, self.ended.end_receiver.recv()).await;
         self.ended.cause.get().cloned().unwrap_or_else(|| explain(error))
     }
 }
 
-/// The error of a call. If the connection is still open, only this call failed.
+/// Builds the error for a failed call. The message says whether the connection was lost or only this call failed.
 fn call_failed(address: &str, end: &ConnectionEnd, why: &str) -> Status {
     match end.cause.get() {
         Some(_) => Status::unavailable(format!("lost the connection to {address}: {why}")),
@@ -373,7 +376,7 @@ impl Deadline {
 /// Parses `grpc-timeout`: at most 8 digits and a unit, as gRPC over HTTP/2 defines it.
 fn parse_timeout(text: &str) -> Option<Duration> {
     let (digits, unit) = text.split_at_checked(text.len().checked_sub(1)?)?;
-    let amount: u64 = digits.parse().ok()?;
+    let amount: u64 = digits.parse().ok().filter(|_| digits.len() <= 8)?;
     Some(match unit {
         "H" => Duration::from_secs(amount * 3600),
         "M" => Duration::from_secs(amount * 60),
@@ -385,8 +388,8 @@ fn parse_timeout(text: &str) -> Option<Duration> {
     })
 }
 
-/// The body of a request. It keeps the error that stopped it, for example a message above the size limit, so that the caller gets this
-/// error. hyper reports only a reset stream.
+/// The body of a request. If producing the body fails, for example because a message exceeds the size limit, this wrapper stores the error
+/// for the caller. hyper itself would report only that the stream was reset.
 struct RequestBody {
     body: Body,
     body_error: Arc<OnceLock<Status>>,

@@ -1,6 +1,6 @@
-//! One HTTP/2 connection of the server: passes requests from hyper to the service and the replies back, and counts the open requests.
+//! One HTTP/2 connection of the server: passes requests from hyper to the service, passes the replies back, and counts the open requests.
 //!
-//! A request is open until the last byte of its reply is sent or the caller is gone, so a connection with a stream never counts as idle.
+//! A request is open until the last byte of its reply is sent or the caller is gone, so a connection with an open stream is never idle.
 
 use std::{
     convert::Infallible,
@@ -24,9 +24,10 @@ use crate::{
     needs_no_certificate, takes_long,
 };
 
-/// How much memory one connection may take through HTTP/2.
+/// Limits on the memory that HTTP/2 may use for one connection.
 struct Http2Limits {
-    /// The flow-control window of each stream and of the connection: how many bytes the peer may send before this process has read them.
+    /// The flow-control window of each stream and of the connection: the most bytes that the peer may have sent but this process has not
+    /// yet read.
     window_bytes: u32,
     send_buffer_bytes: usize,
     header_bytes_max: u32,
@@ -35,14 +36,14 @@ struct Http2Limits {
 
 const ANONYMOUS_LIMITS: Http2Limits =
     Http2Limits { window_bytes: 16 * 1024, send_buffer_bytes: 16 * 1024, header_bytes_max: 4 * 1024, streams_max: 8 };
-/// The largest number of open requests on a connection without a certificate; further ones are refused. A joining node sends one request at
-/// a time.
+/// The maximum number of open requests on a connection without a certificate; further requests are refused. A joining node sends one
+/// request at a time.
 const ANONYMOUS_REQUESTS_MAX: u32 = 4;
-/// How long a graceful shutdown may take after the connection had no open request for too long.
+/// The time limit for the graceful shutdown of a connection that has been idle for too long.
 const SHUTDOWN_MAX: Duration = Duration::from_secs(1);
 
-/// Serves requests until the peer closes the connection, the connection has no open request for too long, or another connection replaces
-/// it.
+/// Serves requests until the peer closes the connection, the connection is idle for too long, or the server evicts it to make room for
+/// another connection.
 pub(crate) async fn serve_connection<IO, S>(spawner: Spawner, io: IO, service: S, caller: Caller, place: Arc<Place>, limits: ServerLimits)
 where
     IO: AsyncRead + AsyncWrite + Unpin + Send + 'static,
@@ -100,7 +101,7 @@ where
     }
 }
 
-/// Whether the caller has neither a certificate nor a local user (`control.sock`).
+/// Whether the caller has no certificate and is not a local user (on `control.sock`).
 fn is_anonymous(caller: &Caller) -> bool {
     caller.certificate.is_none() && caller.uid.is_none()
 }
@@ -141,8 +142,9 @@ where
 }
 
 impl<S> Answerer<S> {
-    /// Why this request is refused, if it is. The server checks this before it reads the body, because the body is what takes memory.
-    /// Requests between nodes pass even if no memory is left.
+    /// Returns the reason to refuse this request, or `None` to accept it. The server checks this before it reads the body, because the body
+    /// is what takes memory.
+    /// Requests between nodes are accepted even if no memory is left.
     fn refusal(&self, path: &str) -> Option<Refusal> {
         let is_anonymous = is_anonymous(&self.caller);
         if is_anonymous && !needs_no_certificate(path) {
@@ -168,7 +170,8 @@ enum Refusal {
 }
 
 impl Refusal {
-    /// `disco-code` is the error code for programs. After "busy", clients try again or ask another node.
+    /// Builds the gRPC status. The metadata field `disco-code` holds a machine-readable error code. A client that gets the code `busy`
+    /// tries again or asks another node.
     fn status(self) -> Status {
         let (mut status, code) = match self {
             Refusal::NoMemory => (Status::resource_exhausted("this node has too little memory to accept requests now"), "busy"),

@@ -1,8 +1,8 @@
 //! Sends a file as an ordinary HTTP response, for callers that do not speak gRPC.
 //!
-//! A new machine fetches `discod` with `curl`, because it has no program yet that speaks gRPC. The response has a Content-Length header, so
-//! that `curl` notices if the connection breaks too early. The file is read in chunks while it is sent, so that a large file is never in
-//! memory as a whole.
+//! A new machine fetches `discod` with `curl`, because it has no gRPC client yet. The response has a Content-Length header, so
+//! that `curl` notices if the connection breaks before the file is complete. The file is streamed in chunks, so a large file is never fully
+//! in memory.
 
 use std::{
     pin::Pin,
@@ -21,7 +21,7 @@ pub fn download(length: u64, chunks: impl Stream<Item = std::io::Result<Bytes>> 
     reply.expect("both headers are valid")
 }
 
-/// An error as plain text.
+/// Builds an error response with a plain-text body.
 pub fn refusal(status: http::StatusCode, why: &str) -> http::Response<Body> {
     let text = Bytes::from(format!("{why}\n"));
     let mut reply = download(text.len() as u64, futures_lite::stream::iter([Ok(text)]));

@@ -1,15 +1,15 @@
-//! Turns a connection error into a short text for people.
+//! Turns a connection error into a short, human-readable text.
 //!
-//! The cause is the last error of a chain (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. So the text
-//! contains only the last error.
+//! An error is a chain of wrapped errors (hyper → h2 → io → rustls), and each layer repeats the error below it in debug form. The innermost
+//! error is the cause, so this module reports only that one.
 
 use std::{error::Error, io};
 
 use rustls::{AlertDescription, CertificateError, Error as TlsError};
 
-/// The beginning of the text if this side rejected the peer's certificate for any reason other than expiry.
+/// The prefix of the error text when this side rejected the peer's certificate for any reason other than expiry.
 pub const WE_REJECTED_PEER_CERTIFICATE: &str = "its certificate is refused";
-/// How the text begins if the peer rejected our certificate.
+/// The prefix of the error text when the peer rejected our certificate.
 pub const PEER_REJECTED_OUR_CERTIFICATE: &str = "it refuses our certificate";
 
 /// The root cause of `error`, in a few words.
@@ -19,12 +19,11 @@ pub(crate) fn explain(error: &(dyn Error + 'static)) -> String {
         if let Some(tls) = cause.downcast_ref::<TlsError>() {
             return explain_tls(tls);
         }
-        // When a peer is killed, it sends no close_notify, and rustls explains that at length. The error's kind is enough.
+        // When a peer is killed, it sends no `close_notify` alert, and rustls reports that with a long message. Use only the error's kind.
         if let Some(io) = cause.downcast_ref::<io::Error>().filter(|io| io.kind() == io::ErrorKind::UnexpectedEof) {
             return explain_io(io);
         }
-        // `source()` of an io::Error skips the wrapped error, because io::Error prints that error's text as its own. So get the wrapped
-        // error with `get_ref`.
+        // An io::Error can wrap another error, but its `source()` skips the wrapped error. So get the wrapped error with `get_ref`.
         let inner = cause.downcast_ref::<io::Error>().and_then(|e| e.get_ref()).map(|e| e as &(dyn Error + 'static));
         match inner.or_else(|| cause.source()) {
             Some(next) => cause = next,

@@ -1,9 +1,10 @@
 //! Connects smol's sockets, timers and executor to hyper.
 //!
-//! For a read, hyper passes a buffer that may be uninitialised, but `AsyncRead` of the crate `futures` needs an initialised buffer.
-//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. A buffer per connection
-//! would take memory for as long as the connection lives. A read is complete when its poll returns, so one buffer per thread is enough for
-//! all connections: each read fills this buffer, then copies the received bytes to hyper's buffer.
+//! For a read, hyper passes a buffer that may be uninitialised, but `futures::AsyncRead` needs an initialised buffer.
+//! Existing adapters fill hyper's buffer with zeros on each poll, which costs a memset of kilobytes per frame. This adapter reads into an
+//! initialised buffer of its own instead, and copies the received bytes to hyper's buffer. A separate buffer for each connection would take
+//! memory for as long as the connection lives. Since the buffer is needed only during a poll, all connections on a thread share a single
+//! one.
 
 use std::{
     cell::Cell,
@@ -43,14 +44,15 @@ where
 /// Reads at most `wanted` bytes into this thread's buffer, and passes them to `take`.
 ///
 /// # Errors
-/// As the stream's own reads.
+/// Reading from the stream fails.
 pub fn poll_read_scratch<S: AsyncRead + Unpin + ?Sized>(
     stream: &mut S,
     cx: &mut Context<'_>,
     wanted: usize,
     take: impl FnOnce(&[u8]),
 ) -> Poll<io::Result<usize>> {
-    // Take the buffer out instead of borrowing it: a nested read then gets a new buffer and does not panic.
+    // Move the buffer out of the cell instead of borrowing it. The stream's `poll_read` may call this function again, and a second borrow
+    // would panic. With the buffer moved out, the inner call just gets a new buffer.
     let mut scratch = SCRATCH.take();
     scratch.resize(SCRATCH_BYTES, 0);
     let read = Pin::new(stream).poll_read(cx, &mut scratch[..wanted.min(SCRATCH_BYTES)]);
@@ -120,7 +122,7 @@ impl hyper::rt::Timer for SmolTimer {
     }
 }
 
-/// Runs `future` for at most `limit`. `None`: it took longer.
+/// Runs `future` for at most `limit`. Returns `None` on timeout.
 pub async fn with_timeout<F: Future>(limit: Duration, future: F) -> Option<F::Output> {
     futures_lite::future::or(async { Some(future.await) }, async {
         async_io::Timer::after(limit).await;

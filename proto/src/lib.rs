@@ -1,10 +1,10 @@
 //! The network protocol: gRPC over HTTP/2 over mutual TLS 1.3, on smol.
 //!
 //! tonic generates the clients and servers, hyper speaks HTTP/2, and rustls (with ring) speaks TLS. tonic's own transport would
-//! need tokio's runtime and its memory, so this crate has its own: `io` connects smol to hyper, `server` accepts connections,
-//! `eviction` decides which of them are closed when there are too many, `channel` connects and reconnects, `routes` finds the service of a
-//! request, and `tls` has the settings. This crate does not decide who may connect: its users pass the verifiers in, and get the caller's
-//! certificate with each request.
+//! need tokio's runtime and its memory, so this crate has its own transport. `io` connects smol to hyper. `server` accepts connections, and
+//! `eviction` decides which connections to close when there are too many. `channel` connects and reconnects. `routes` finds the service for
+//! a request. `tls` has the TLS settings. This crate does not decide who may connect: the code that uses it provides the certificate
+//! verifiers, and gets the caller's certificate with each request.
 
 #![forbid(unsafe_code)]
 
@@ -46,7 +46,7 @@ pub mod v1 {
     tonic::include_proto!("disco.v1");
 }
 
-/// Generated from `proto/health.proto`. Only `disco metrics` serves it.
+/// Generated from `proto/health.proto`. Only `disco metrics` serves this health service.
 #[allow(missing_docs, clippy::all)]
 pub mod health {
     tonic::include_proto!("grpc.health.v1");
@@ -60,13 +60,13 @@ fn is_between_nodes(path: &str) -> bool {
     path.starts_with("/disco.v1.Peer/")
 }
 
-/// Whether a caller without a certificate may call this path. It may call the methods of `Join`, and paths outside `disco.v1`. The server
-/// checks this before it reads the body, so that a caller without a certificate cannot fill the memory with a large message.
+/// Whether this path may be called without a certificate. That is true for the methods of `Join`, and for paths outside `disco.v1`. The
+/// server checks this before it reads the body, so that a caller without a certificate cannot fill the memory with a large message.
 fn needs_no_certificate(path: &str) -> bool {
     !path.starts_with("/disco.v1.") || path.starts_with("/disco.v1.Join/")
 }
 
-/// Whether the method at this path streams. Then there is no deadline for the whole call.
+/// Whether the method at this path streams. Streaming calls have no overall deadline.
 fn is_streaming(path: &str) -> bool {
     STREAMING.contains(&path)
 }

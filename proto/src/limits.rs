@@ -7,31 +7,33 @@ use crate::{callback::Callbacks, tls::Session};
 /// Limits of one listening socket.
 #[derive(Clone, Debug)]
 pub struct ServerLimits {
-    /// Connections of callers that the service knows.
+    /// The maximum number of connections from known callers (see `identify_caller`).
     pub connections_max: usize,
-    /// Connections that have not sent a complete ClientHello yet.
+    /// The maximum number of connections that have not sent a complete ClientHello yet.
     pub awaiting_client_hello_max: usize,
-    /// TLS handshakes at the same time.
+    /// The maximum number of concurrent TLS handshakes.
     pub handshakes_max: usize,
-    /// Connections that are served although the server does not know the caller.
+    /// The maximum number of connections from unknown callers, counted after the handshake.
     pub unknown_callers_max: usize,
-    /// Tells which callers the server knows.
+    /// Decides whether a caller is known.
     pub identify_caller: IdentifyCaller,
     /// Takes the connections that begin with `LINK_GREETING`.
     pub take_link: TakeLink,
-    /// Handles callbacks, which connect to nodes that cannot accept incoming connections. Covers both requesting and answering them.
+    /// Used to request callbacks and to answer such requests. A callback is the way to reach a node that cannot accept incoming
+    /// connections.
     pub callbacks: Callbacks,
     /// The time limit from accept(2) to the end of the TLS handshake.
     pub handshake_timeout: Duration,
-    /// Open requests on one connection. Callers without a certificate may have fewer.
+    /// The maximum number of open requests on one connection. A lower, fixed limit applies to callers without a certificate.
     pub streams_per_connection_max: u32,
     /// The largest gRPC message, in either direction.
     pub message_bytes_max: usize,
-    /// Close a connection after this long without an open request, if it has never sent a request or the server does not know the caller.
+    /// The idle timeout for connections that have never sent a request, and for connections of unknown callers. A connection is idle while
+    /// it has no open request.
     pub first_request_timeout: Duration,
     /// Like `first_request_timeout`, for known callers that have sent a request.
     pub idle_timeout: Duration,
-    /// A request that does not stream is answered within this time, if necessary with DEADLINE_EXCEEDED.
+    /// The time limit for a non-streaming request. When it passes, the server answers with DEADLINE_EXCEEDED.
     pub request_timeout: Duration,
     /// Like `request_timeout`, for requests that may take minutes, for example because they run a script.
     pub script_timeout: Duration,
@@ -65,7 +67,8 @@ impl Default for IdentifyCaller {
     }
 }
 
-/// Takes a connection that carries links between services, and not requests. The greeting is not read yet.
+/// Takes over a connection that carries links (traffic between services) rather than requests. The byte `LINK_GREETING` has not been read
+/// from the socket yet.
 #[derive(Clone)]
 pub struct TakeLink(pub Arc<dyn Fn(TcpStream) + Send + Sync>);
 
@@ -89,7 +92,7 @@ pub enum FreeMemory {
     Enough,
     /// There is memory for only a few connections.
     Short,
-    /// There is memory for only a few connections, and only for requests between nodes.
+    /// There is memory for only a few connections, and only requests between nodes are accepted.
     None,
 }
 
@@ -137,7 +140,8 @@ impl Default for ServerLimits {
 /// Who sent a request. Every request has a `Caller` in its extensions.
 #[derive(Clone, Debug)]
 pub struct Caller {
-    /// The certificate (DER) whose key the caller proved to have. `None`: the caller showed no certificate, or used a Unix domain socket.
+    /// The caller's certificate (DER). The caller has proved that it has the private key. `None`: the caller showed no certificate, or used
+    /// a Unix domain socket.
     pub certificate: Option<Arc<[u8]>>,
     /// `host:port`, or `control.sock`.
     pub address: String,

@@ -1,4 +1,4 @@
-//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that they can take.
+//! The server side: accepts connections, checks that callers speak TLS, and limits the memory that they can use.
 //!
 //! A caller sends its ClientHello, finishes the TLS handshake, and then sends requests. `eviction` decides which connections stay open at
 //! each of these stages. Each request carries its [`Caller`], so that the services can decide what this caller may do.
@@ -35,10 +35,11 @@ use crate::{
     tls::session_of,
 };
 
-/// Pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file descriptors.
+/// How long to pause after accept(2) fails. Without the pause, the loop would use all processor time while there are no free file
+/// descriptors.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(100);
 
-/// Connections to accept before other tasks of the executor run.
+/// How many connections to accept before yielding to the executor's other tasks.
 const ACCEPTS_IN_A_ROW: usize = 16;
 
 /// A socket that callers connect to.
@@ -53,13 +54,13 @@ impl Listener {
     /// Listens on `address`.
     ///
     /// # Errors
-    /// Another process uses the address, it belongs to another machine, or it is not allowed.
+    /// The address is already in use or belongs to another machine, or permission to bind it is denied.
     pub fn tcp(address: SocketAddr, tls: Arc<ServerConfig>) -> io::Result<Listener> {
         Ok(Listener::Tcp(Async::<TcpListener>::bind(address)?, tls))
     }
 
-    /// Listens on a socket file that only its owner may use. It replaces a file that an earlier process left, so the caller must
-    /// hold the lock of the folder.
+    /// Listens on a socket file that only its owner may use. This deletes any socket file that an earlier process has left behind. The
+    /// caller must therefore hold the folder's lock, which proves that the earlier process has ended.
     ///
     /// # Errors
     /// The file cannot be created.
@@ -102,7 +103,8 @@ where
                     Err(error) => accept_failed(error).await?,
                 }
             }
-            // Let other tasks run: while connections arrive faster than this loop accepts them, accept(2) never waits.
+            // Yield explicitly, so that other tasks can run. During a flood of connections, accept(2) never has to wait, so this loop would
+            // never yield by itself.
             yield_now().await;
         },
         Listener::Unix(listener) => loop {
@@ -114,7 +116,8 @@ where
     }
 }
 
-/// The next connection that this process has made for a caller, and the caller's address.
+/// Waits for the next callback: a connection that this process has opened because a caller asked for it (see `callback`). Returns the
+/// connection and the caller's address.
 async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, SocketAddr)> {
     loop {
         let socket = limits.callbacks.next_made().await;
@@ -125,8 +128,9 @@ async fn next_callback(limits: &ServerLimits) -> io::Result<(Async<TcpStream>, S
     }
 }
 
-/// accept(2) also returns errors of the connection that it was about to return, and fails when there are no free file descriptors, as
-/// during an attack. In both cases, the server continues to listen.
+/// Handles an error from accept(2). Returns the error only if the listening socket itself is broken. Other errors concern only the new
+/// connection, or mean that there are no free file descriptors, as during an attack. After these errors, the server pauses and continues to
+/// listen.
 async fn accept_failed(error: io::Error) -> io::Result<()> {
     if matches!(error.kind(), io::ErrorKind::InvalidInput | io::ErrorKind::NotConnected) {
         return Err(error);
@@ -158,8 +162,8 @@ where
         let (spawner, service, limits) = (self.spawner.clone(), self.service.clone(), self.limits.clone());
         let deadline = Instant::now() + limits.handshake_timeout;
         let serving = async move {
-            // A future takes memory for its largest state from the start, and most connections of an attack end at this line. So the later
-            // steps are boxed, and take memory only when they begin.
+            // A future takes as much memory as its largest state. During an attack, most connections never get past this first step.
+            // So the later steps are boxed, and take memory only when they begin.
             match until_evicted(&place, deadline, purpose_of(&socket)).await {
                 Ok(Purpose::Requests) => {}
                 Ok(Purpose::Link) => {

@@ -1,15 +1,15 @@
-"""The faults that tests order from the proxy."""
+"""The faults that tests request from the proxy."""
 
 import threading
 
 
 class Faults:
-    """The faults that a test ordered, and how often each one still happens."""
+    """The faults that a test has requested, and how many more times each one will occur."""
 
     # throttle: the request is refused because of too many requests, and changes nothing.
-    # error_before, error_after: the answer is a server error; the request was not carried out, or it was.
-    # lose_request, lose_reply: the connection ends without an answer; the request was not carried out, or it was.
-    # slow, late: the answer comes after `seconds`; the request is carried out at the end of this time, or at its beginning.
+    # error_before, error_after: the answer is a server error. error_after carries out the request, error_before does not.
+    # lose_request, lose_reply: the connection ends without an answer. lose_reply carries out the request, lose_request does not.
+    # slow, late: the answer comes after `seconds`. `slow` carries out the request after this delay, `late` before it.
     # refuse: the request is refused with `code` and the HTTP status `status` (400 by default), and changes nothing.
     # pretend: the answer is an empty JSON object with the status 200, but the request changes nothing.
     KINDS = ("throttle", "error_before", "error_after", "lose_request", "lose_reply", "slow", "refuse", "late", "pretend")

@@ -56,7 +56,8 @@ def mount_disk(folder, base, hidden):
         if not place.exists():
             place.mkdir(parents=True)
             os.setxattr(place, "trusted.overlay.opaque", b"y")
-    # Copy the files. They cannot be another layer, because overlayfs refuses a layer that is inside another one.
+    # Copy Debian's files instead of mounting them as a lower layer: they are inside the lower layer `/`, and overlayfs refuses nested
+    # layers.
     subprocess.run(["cp", "-a", "--reflink=auto", f"{base}/.", upper], check=True)
     mount_over(upper, work, root)
 
@@ -116,7 +117,7 @@ curl -sf -H "X-aws-ec2-metadata-token: $token" "{metadata}/latest/meta-data/mana
 
 
 def provision(settings):
-    """Prepares the disk at the first start: the files of an image, and what cloud-init adds before sshd starts."""
+    """Prepares the disk at the first boot: writes the files that a cloud image has, and those that cloud-init adds before sshd starts."""
     user = settings["user"]
     for name, fields in (("passwd", 2), ("group", 2)):
         path = pathlib.Path("/etc", name)
@@ -191,7 +192,7 @@ def cloud_config(user_data):
 
 
 def run_user_data(user_data, environment):
-    """Runs the commands in the user data, like cloud-init at the end of the first start, with the output in the same file."""
+    """Runs the commands in the user data, as cloud-init does at the end of the first boot. The output goes to cloud-init's log file."""
     log = os.open("/var/log/cloud-init-output.log", os.O_WRONLY | os.O_CREAT | os.O_APPEND, 0o600)
     os.dup2(log, 1)
     os.dup2(log, 2)
@@ -451,7 +452,7 @@ class Init:
 
 
 def take_control_group(folder):
-    """Creates a control group for this machine and enters it. The machine sees it as the root group. `machine` removes it in the end."""
+    """Creates a control group for this machine and enters it. The machine sees it as the root group. `machine` removes it later."""
     mounts = [line.split() for line in pathlib.Path("/proc/self/mounts").read_text().splitlines()]
     top = next((pathlib.Path(words[1]) for words in mounts if words[2] == "cgroup2"), None)
     if top is None:
@@ -501,7 +502,7 @@ def wait_for_sshd(address):
     deadline = time.monotonic() + 15
     while not listens(address):
         if time.monotonic() > deadline:
-            raise SystemExit("sshd does not listen")
+            raise SystemExit("sshd is not listening")
         time.sleep(0.01)
 
 
@@ -511,7 +512,7 @@ def main():
     environment = settings.get("environment", {})
     real = settings["systemd"] == "real"
     if listens(settings["address"]):
-        raise SystemExit(f"something listens at {settings['address']}:22 already")
+        raise SystemExit(f"something is already listening at {settings['address']}:22")
     if real:
         take_control_group(folder)
     public = os.open(folder / "host_key.pub", os.O_WRONLY | os.O_CREAT, 0o644)

@@ -1,6 +1,6 @@
 """Runs a test machine (`machine`) for every running instance of moto, and gives each one addresses that work.
 
-moto invents addresses, which lead nowhere or to foreign machines. So this module replaces each of them by a loopback address:
+moto, the AWS simulator, invents addresses that are unreachable or belong to strangers. This module replaces each with a loopback address:
 
   - A private address is the address of the machine itself.
   - At a public address, elastic or not, a `Forwarder` forwards connections to the machine that has this address now. The machine's
@@ -16,14 +16,14 @@ import imds
 
 HERE = pathlib.Path(__file__).resolve().parent
 PORTS = (22, 5080)
-# Nodes with loopback addresses serve visitors at 127.0.0.1, and only the first one gets these ports.
+# Nodes with loopback addresses serve visitors at 127.0.0.1, so only the first node can listen on these ports.
 WEB = (80, 443)
 FOLDERS = "disco-cloud-machines-"
 ADDRESSES = {"privateIpAddress", "ipAddress", "publicIp", "publicIpAddress"}
 
 
 class Machine:
-    """The machine of one instance. A thread of its own carries out its orders one after the other."""
+    """The machine of one instance. A dedicated thread carries out the machine's orders (start, stop, remove) one at a time."""
 
     def __init__(self, machines, id, address, arguments):
         self.machines, self.id, self.address, self.arguments = machines, id, address, arguments
@@ -34,7 +34,7 @@ class Machine:
 
     @property
     def starting(self):
-        """Whether the machine has an order to start and does not answer yet."""
+        """Whether the machine has been told to start but does not answer yet."""
         return self.starts > 0
 
     def work(self):
@@ -67,7 +67,7 @@ class Machines:
         self.metadata = {}
 
     def sweep(self):
-        """Removes machines that are left because their test cloud was killed."""
+        """Removes machines that were left behind when their test cloud was killed."""
         for folder in pathlib.Path("/var/tmp").glob(FOLDERS + "*"):
             owner = folder.name.removeprefix(FOLDERS).partition("-")[0]
             with contextlib.suppress(FileNotFoundError):
@@ -83,7 +83,7 @@ class Machines:
     # --- called by the proxy -----------------------------------------------------------------------------------------
 
     def changed(self, request, root):
-        """Called when instances were launched, started, stopped or terminated: gives the orders to their machines."""
+        """Called after instances were launched, started, stopped or terminated. Does the same to their machines."""
         for item in root.find("instancesSet"):
             id = item.findtext("instanceId")
             with self.lock:
@@ -129,7 +129,7 @@ class Machines:
         return Machine(self, id, address, arguments)
 
     def rewrite(self, request, root):
-        """Replaces the addresses in moto's answer by working ones, and the states by those of the machines."""
+        """Rewrites moto's answer so that it has working addresses and the real states of the machines."""
         if request.action == "ImportKeyPair":
             self.imported(request.form["KeyName"], request.form["PublicKeyMaterial"])
         for element in root.iter():
@@ -145,7 +145,7 @@ class Machines:
     # --- addresses ---------------------------------------------------------------------------------------------------
 
     def map(self, address):
-        """The loopback address for an address of moto. A loopback address is returned unchanged."""
+        """The loopback address that stands for one of moto's addresses. A loopback address is returned unchanged."""
         with self.lock:
             if address in self.mapped.values():
                 return address
@@ -160,13 +160,13 @@ class Machines:
         with self.lock:
             if loopback not in self.forwarders:
                 self.forwarders[loopback] = [Forwarder(self, address, loopback, port) for port in PORTS]
-                # Another program may have these ports at all addresses. Most tests need no visitors.
+                # Ignore errors: another program may already listen on these ports at all addresses, and most tests do not need the ports.
                 with contextlib.suppress(OSError):
                     self.forwarders[loopback] += [Forwarder(self, address, loopback, port) for port in WEB]
         return loopback
 
     def address_behind(self, public, port, caller):
-        """The address of the machine that has this public address of moto now; None if its security groups do not allow the caller."""
+        """Returns the address of the machine that now has moto's address `public`, or None if its security groups block the caller."""
         root = self.proxy.ask_all({"Action": "DescribeInstances"})
         for item in root.iter("item"):
             if item.findtext("ipAddress") == public and item.findtext("instanceState/name") == "running":
@@ -189,7 +189,7 @@ class Machines:
     def end(self):
         with self.lock:
             begun, self.all = [*self.all.values(), *self.ending], {}
-        # Wait until each machine has carried out its orders: `end-all` would miss a machine that is only now being started.
+        # Wait until each machine has carried out its orders: `end-all` would miss a machine that is still starting.
         for machine in begun:
             machine.end()
         self.run("end-all")

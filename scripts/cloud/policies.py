@@ -1,4 +1,6 @@
-"""Checks whether a role may launch an instance, or change a volume. moto checks only the action; EC2 checks each resource of the launch, with conditions.
+"""Checks whether a role may launch an instance, or change a volume.
+
+moto, the AWS simulator, checks only the action. The real EC2 also checks each resource of the launch and the policy's conditions.
 
 The rules are in the Service Authorization Reference, "Actions, resources, and condition keys for Amazon EC2", at RunInstances.
 """
@@ -57,7 +59,7 @@ def allows(statement, action, arn, context):
 
 
 def refused(documents, form, region):
-    """The first resource of a launch that these policies do not allow; None if they allow the launch."""
+    """The first resource in a launch for which these policies give no permission; None if they allow the launch."""
     statements = [statement for document in documents for statement in document["Statement"]]
     for arn, context in resources(form, region):
         if not any(allows(statement, "ec2:RunInstances", arn, context) for statement in statements):

@@ -1,12 +1,12 @@
-"""A proxy in front of moto that behaves like the real EC2 where moto does not: slow, with outdated answers, and busy.
+"""A proxy in front of moto, the AWS simulator. The proxy adds behaviour of the real EC2, such as delays, stale answers and throttling.
 
 It forwards most requests unchanged, so that moto can check their signatures. It adds:
 
   - A client token makes RunInstances idempotent. The same token with other parameters is the error IdempotentParameterMismatch.
   - If the client's clock is wrong by more than five minutes, the error is RequestExpired.
-  - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (EC2 promises no limit; 30 s happen.)
-  - Lists have pages, even if moto returns the whole list. The setting `page` limits the size of a page.
-  - Error codes and fingerprints have EC2's form where moto uses another one.
+  - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (On EC2, the lag can be 30 s or more.)
+  - Lists are paginated, even if moto returns the whole list. The setting `page` limits the size of a page.
+  - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch only what its policies allow (policies.py).
   - EBS volumes have client tokens, zones and slow attachments (disks.py).
   - On demand: throttling, server errors, lost requests and lost answers.
@@ -15,7 +15,7 @@ Tests control the proxy at a second address, with JSON:
 
   POST /settings {"lag": 3.0, "page": 5, "clock_ahead": 3600, "attach_seconds": 1, "detach_seconds": 1}
   POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see faults.py; "*" means every action
-  POST /role     {"name": "disco-demo-a0000000"}: returns credentials of this role, as its machines get them
+  POST /role     {"name": "disco-demo-a0000000"}: returns the credentials that a machine with this role would get
   GET  /log      returns the newest 5000 requests since the last DELETE /log    DELETE /log, DELETE /faults
 """
 
@@ -59,7 +59,7 @@ def parse(body):
 
 
 def in_words_of_ec2(request, reply):
-    """Replaces the error code of moto's answer by the one that EC2 uses."""
+    """Replaces the error code in moto's answer with the one that EC2 uses."""
     ids = [value for key, value in request.form.items() if key.startswith("InstanceId.")]
     malformed = any(not re.fullmatch("i-([0-9a-f]{8}|[0-9a-f]{17})", id) for id in ids)
     codes = {"AccessDenied": "UnauthorizedOperation", "InvalidInstanceType.NotFound": "InvalidParameterValue",
@@ -240,14 +240,14 @@ class Proxy:
         return None if root is None else root.findtext(".//RoleName")
 
     def credentials_of(self, role):
-        """New credentials of a role, as a machine with this role gets them."""
+        """Issues new credentials for a role, like those that a machine with this role would get."""
         key, secret, token, expires = self.issue(role)
         self.roles[key] = role
         return key, secret, token, expires
 
     def may_not_launch(self, request):
-        """The first resource of a launch that the role's policies do not allow. None if all are allowed, or if the signature is
-        wrong, which moto refuses."""
+        """The first resource in a launch that the role may not use. None if all are allowed. Also None if the signature
+        is wrong, because moto then refuses the request."""
         documents, credentials = self.policies.get(self.roles.get(request.key)), self.known.get(request.key)
         if documents is None or not request.has_signature_of(credentials):
             return None
@@ -272,8 +272,8 @@ class Proxy:
         return self.signed(credentials, request.region, {**request.form, part: json.dumps(document)}, request.service)
 
     def without_page(self, request):
-        """The same request without NextToken, because moto does not know the pages that this proxy makes. The sender's credentials
-        sign it again."""
+        """The same request without NextToken, because moto does not know the pages that this proxy makes. The new request
+        is signed with the sender's credentials."""
         credentials = self.known.get(request.key)
         if not credentials or not request.has_signature_of(credentials):
             return request
@@ -430,7 +430,7 @@ class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 64
 
     def handle_error(self, request, client_address):
-        pass  # tests close connections on purpose, so this is no error
+        pass  # tests close connections on purpose, so this is not an error
 
 
 def serve(address, respond, clock=time.time):
@@ -441,7 +441,7 @@ def serve(address, respond, clock=time.time):
 
 
 def orders(proxy):
-    """Answers the requests with which tests control the proxy."""
+    """Answers the control requests that tests send to the proxy."""
 
     def respond(method, path, _headers, body):
         said = {}

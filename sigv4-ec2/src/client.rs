@@ -1,6 +1,6 @@
 //! The client: signs requests, sends them, repeats them if necessary, and reads the answers.
 //!
-//! Calls of the client block, and the client starts no threads. It stores two short addresses, the last credentials and one idle
+//! All calls are blocking, and the client starts no threads. It stores the services' addresses, the last credentials and one idle
 //! connection. Clones share this data.
 
 use crate::{
@@ -27,10 +27,10 @@ const EC2_VERSION: &str = "2016-11-15";
 const IAM_VERSION: &str = "2010-05-08";
 /// Credentials are renewed this long before they expire.
 const RENEW_BEFORE: Duration = Duration::from_secs(5 * 60);
-/// EC2 refuses requests from a clock that is wrong by more than five minutes. If the difference is smaller than this constant, the clock
-/// was not the reason for a refusal.
+/// EC2 refuses a request if the client's clock is wrong by more than five minutes. If the two clocks differ by less than this constant, the
+/// client assumes that a refusal has another reason.
 const SKEW_MIN_SECS: i64 = 4 * 60;
-/// Maximum number of pages that the client reads of one listing: ten thousand items.
+/// The maximum number of pages that the client reads for one listing. These pages hold ten thousand items.
 const PAGES_MAX: u32 = 100;
 
 /// A client for EC2 and IAM in one region. Calls block. A call starts no new attempt after [`Client::CALL_TIME_MAX`].
@@ -70,7 +70,7 @@ pub struct Builder {
 }
 
 impl Builder {
-    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`: for EC2, and also for IAM unless
+    /// Uses this address instead of Amazon's, for example `http://127.0.0.1:5000`. It applies to EC2, and also to IAM unless
     /// [`Builder::iam_endpoint`] is set.
     pub fn endpoint(mut self, url: impl Into<String>) -> Builder {
         self.ec2 = Some(url.into());
@@ -95,7 +95,7 @@ impl Builder {
         self
     }
 
-    /// Uses these environment variables instead of those of the process, for custom addresses, credentials and trusted roots.
+    /// Reads custom addresses, credentials and trusted roots from these variables instead of the process's environment.
     pub fn environment(mut self, environment: Environment) -> Builder {
         self.environment = environment;
         self
@@ -113,7 +113,7 @@ impl Builder {
         self
     }
 
-    /// Certificates (PEM) that https trusts instead of Mozilla's list.
+    /// Trusts these root certificates (PEM) for https, instead of Mozilla's list.
     pub fn trusted_roots(mut self, pem: impl Into<Vec<u8>>) -> Builder {
         self.roots = Some(pem.into());
         self
@@ -131,7 +131,7 @@ impl Builder {
         let iam = self.iam.or_else(|| self.ec2.clone()).or_else(|| variable("IAM"));
         let instance_connect = variable("EC2_INSTANCE_CONNECT").or_else(|| self.ec2.clone());
         let ec2 = self.ec2.or_else(|| variable("EC2"));
-        // The variable has the name that Amazon's own tools use.
+        // Amazon's own tools use the same name for this variable.
         let route53 = variable("ROUTE_53");
         for url in [&ec2, &iam, &instance_connect, &route53].into_iter().flatten() {
             let host = url.strip_prefix("http://").or_else(|| url.strip_prefix("https://"));
@@ -216,7 +216,7 @@ impl Client {
         &self.shared.ec2.url
     }
 
-    /// A copy of this client whose EC2 calls change nothing. Each call ends with an error; [`Error::is_dry_run_passed`] tells whether the
+    /// A copy of this client whose EC2 calls change nothing. Each call returns an error; [`Error::is_dry_run_passed`] tells whether the
     /// real call would have been allowed.
     pub fn dry_run(&self) -> Client {
         Client { shared: Arc::clone(&self.shared), dry_run: true }
@@ -237,7 +237,7 @@ impl Client {
         Ok(Form::new(action, IAM_VERSION))
     }
 
-    /// The time at which a call that begins now must end, as a value of [`Clock::since_start`].
+    /// The deadline for a call that begins now, as a value of [`Clock::since_start`].
     pub(crate) fn deadline(&self) -> Duration {
         self.shared.clock.since_start().saturating_add(self.shared.time_limit)
     }
@@ -304,6 +304,9 @@ impl Client {
         repeat: Idempotency,
         read: impl FnOnce(Element<'_, '_>) -> Result<V, Error>,
     ) -> Result<V, Error> {
+        if self.dry_run {
+            return Err(Error::Parameter { action, reason: "Route 53 has no dry run".to_owned() });
+        }
         let endpoint = &self.shared.route53;
         let url = format!("{}/{path}", endpoint.url.trim_end_matches('/'));
         let message = Message { action, method, url: &url, headers: &[("content-type", "text/xml")], body: body.as_bytes() };
@@ -381,7 +384,7 @@ impl Client {
         Err(Failed { error: refusal(action, &answer, &credentials), date: answer.date })
     }
 
-    /// The service's time in the form that requests need.
+    /// The service's time, formatted as RFC 3339 for use in requests.
     pub(crate) fn now_rfc3339(&self) -> String {
         time::rfc3339(self.now())
     }
@@ -395,8 +398,7 @@ impl Client {
         shifted.unwrap_or(now)
     }
 
-    /// Returns whether the service's clock differs from this machine's clock so much that the service refused the request because of it. If
-    /// so, the client uses the service's time from now on.
+    /// Adopts the service's time if the client's clock is off by enough to explain a refusal. Returns whether the time was adopted.
     fn set_clock(&self, service_time: SystemTime) -> bool {
         if secs_between(self.now(), service_time).abs() < SKEW_MIN_SECS {
             return false;
@@ -406,8 +408,7 @@ impl Client {
     }
 
     fn credentials(&self, now: SystemTime) -> Result<Credentials, CredentialsError> {
-        // Hold the lock while the source provides credentials, so that other calls wait for the same credentials and do not also ask the
-        // source.
+        // Hold the lock while the source provides credentials, so that other calls wait for the result instead of asking the source too.
         let mut cached = self.shared.cached.lock().unwrap_or_else(PoisonError::into_inner);
         let is_valid_at = |known: &Credentials, at: SystemTime| known.expires.is_none_or(|expires| expires > at);
         match &*cached {
@@ -416,7 +417,7 @@ impl Client {
         }
         match self.shared.source.credentials() {
             Ok(fresh) => Ok(cached.insert(fresh).clone()),
-            // The old credentials are still valid for a while, and the next call asks again.
+            // Renewal has failed. Use the old credentials if they have not expired yet. The next call tries to renew them again.
             Err(error) => cached.clone().filter(|known| is_valid_at(known, now)).ok_or(error),
         }
     }
@@ -427,8 +428,9 @@ fn secs_between(from: SystemTime, to: SystemTime) -> i64 {
     to.duration_since(from).map_or_else(|error| -secs(error.duration()), secs)
 }
 
-/// Reads `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other answer, the error contains the HTTP status. Route 53 puts
-/// its reasons for refusing a change into `<Messages>`. EC2 Instance Connect answers in JSON, with the code in `__type`.
+/// Builds the error for a refused request. Reads the code from `<Errors><Error><Code>` (EC2) or `<Error><Code>` (IAM). For any other
+/// answer, the error contains the HTTP status. Route 53 puts its reasons for refusing a change into `<Messages>`. EC2 Instance Connect
+/// answers in JSON, with the code in `__type`.
 fn refusal(action: &'static str, answer: &Answer, credentials: &Credentials) -> Error {
     let document = reply::parse(action, &answer.text).ok();
     let root = document.as_ref().map(|document| Element::root(action, document));

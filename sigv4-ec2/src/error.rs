@@ -1,4 +1,4 @@
-//! The errors of a call, sorted by what the caller can do about them.
+//! The errors of a call, grouped by what the caller can do about them.
 
 use crate::{SignError, credentials::CredentialsError};
 use std::{fmt, time::Duration};
@@ -7,7 +7,7 @@ use std::{fmt, time::Duration};
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum Error {
-    /// The service refused the request. It changed nothing, unless [`Error::is_ambiguous`] is true.
+    /// The service refused the request. Nothing was changed, unless [`Error::is_ambiguous`] is true.
     #[error("{action} was refused: {code}{}{}", if message.is_empty() { "" } else { ": " }, message)]
     Api {
         /// The API's name of the operation.
@@ -16,7 +16,7 @@ pub enum Error {
         status: u16,
         /// The kind of error.
         code: ErrorCode,
-        /// The message for people. It has at most 2 KiB and never contains the client's secrets.
+        /// The human-readable message. It has at most 2 KiB and never contains the client's secrets.
         message: String,
         /// The id that Amazon's support asks for.
         request_id: Option<String>,
@@ -94,7 +94,7 @@ pub enum Error {
 /// How much of an error's text is kept, in bytes.
 const TEXT_BYTES_MAX: usize = 2048;
 
-/// Keeps only the beginning of a text from the service, because errors may stay in memory for long.
+/// Keeps only the beginning of a text from the service, because errors may stay in memory for a long time.
 pub(crate) fn shortened(mut text: String) -> String {
     text.truncate(text.floor_char_boundary(TEXT_BYTES_MAX));
     text.shrink_to_fit();
@@ -130,7 +130,7 @@ impl Error {
         self.code() == Some(&ErrorCode::DryRunOperation)
     }
 
-    /// Whether the service may have done what was asked in spite of the error.
+    /// Whether, despite the error, the service may have carried out the request.
     pub fn is_ambiguous(&self) -> bool {
         match self {
             Error::Api { status, code, .. } => is_broken(*status, code),
@@ -141,13 +141,13 @@ impl Error {
     }
 }
 
-/// Whether the service itself failed. The status alone does not show this: the service also answers 500 when it has no machines left, and
-/// 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
+/// Whether the service itself failed. The HTTP status alone does not show this: the service also answers 500 when it has no machines left,
+/// and 503 when it gets too many requests. In these two cases, the service changed nothing, and the error code says so.
 pub(crate) fn is_broken(status: u16, code: &ErrorCode) -> bool {
     (status >= 500 || code.is_server_fault()) && !code.is_throttling() && !code.is_capacity()
 }
 
-/// Generates the enum and the conversions from and to text, so that they cannot differ.
+/// Generates the enum and the conversions from and to text, so that they stay in sync.
 macro_rules! codes {
     ($($(#[$doc:meta])* $name:ident = $text:literal,)*) => {
         /// An error code of EC2 or IAM. Unknown codes keep their text.
@@ -314,7 +314,7 @@ impl ErrorCode {
         matches!(self, InternalError | InternalFailure | Unavailable | ServiceUnavailable)
     }
 
-    /// The requested resource does not exist, or a part of AWS does not know it yet.
+    /// The requested resource does not exist, or is not yet visible everywhere in AWS.
     pub fn is_not_found(&self) -> bool {
         self.as_str().ends_with(".NotFound") || *self == ErrorCode::NoSuchEntity
     }
@@ -324,7 +324,7 @@ impl ErrorCode {
         self.as_str().ends_with(".Duplicate") || *self == ErrorCode::EntityAlreadyExists
     }
 
-    /// There is no free machine, it is too expensive, or the account has reached a limit. Another type, zone or market may work.
+    /// No machine is available, the spot price is too high, or the account has reached a limit. Another type, zone or market may work.
     pub fn is_capacity(&self) -> bool {
         use ErrorCode::{InstanceLimitExceeded, InsufficientInstanceCapacity, MaxSpotInstanceCountExceeded, SpotMaxPriceTooLow};
         let known =
@@ -345,7 +345,7 @@ impl ErrorCode {
         matches!(self, RequestExpired | RequestTimeTooSkewed | SignatureDoesNotMatch | AuthFailure)
     }
 
-    /// An expired session may be the cause.
+    /// Whether an expired session may be the cause.
     pub(crate) fn may_be_expired(&self) -> bool {
         matches!(self, ErrorCode::ExpiredToken | ErrorCode::ExpiredTokenException | ErrorCode::RequestExpired)
     }

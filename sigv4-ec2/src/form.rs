@@ -1,11 +1,11 @@
-//! The request of the Query API: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
+//! The body of a Query API request: a form of `Key.1.Part=value` pairs (EC2 API Reference, "Making API requests").
 //!
-//! The form is percent-encoded only once, and sent exactly like this, because the signature covers the encoded text.
+//! The form is percent-encoded only once, and then sent unchanged, because the signature covers the encoded text.
 
 use crate::{Filter, Tags};
 use std::fmt::Write as _;
 
-/// Builds the body of a request. Options without a value are left out, because EC2 treats an empty value as a value.
+/// Builds the body of a request. Options without a value are left out, because EC2 does not treat an empty value as missing.
 #[derive(Clone)]
 pub(crate) struct Form {
     action: &'static str,
@@ -70,7 +70,7 @@ impl Form {
         }
     }
 
-    /// The same tags for each kind of resource that an action makes.
+    /// Adds the same tags for each kind of resource that the action creates.
     pub(crate) fn tag_specifications(&mut self, resources: &[&str], tags: &Tags) {
         if tags.is_empty() {
             return;
@@ -90,7 +90,7 @@ pub(crate) fn encode(value: &str, into: &mut String) {
         match byte {
             b'A'..=b'Z' | b'a'..=b'z' | b'0'..=b'9' | b'-' | b'_' | b'.' | b'~' => into.push(char::from(byte)),
             b' ' => into.push('+'),
-            _ => write!(into, "%{byte:02X}").expect("a String takes everything"),
+            _ => write!(into, "%{byte:02X}").expect("writing to a String cannot fail"),
         }
     }
 }

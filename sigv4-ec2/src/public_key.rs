@@ -1,8 +1,8 @@
 //! Public keys, and the fingerprints that EC2 shows for them.
 //!
-//! EC2 writes fingerprints in two ways ("Verify the fingerprint of your key pair", EC2 User Guide): for an imported RSA key, MD5 of the key
-//! in DER as colon-separated hex; for ED25519, SHA-256 in base64. With this code, the caller can check before a launch that a key pair in
-//! EC2 still contains the caller's own key.
+//! EC2 has two formats for fingerprints ("Verify the fingerprint of your key pair", EC2 User Guide). For an imported RSA key, the
+//! fingerprint is the MD5 of the key's DER encoding, in colon-separated hex. For an ED25519 key, it is the SHA-256 in base64. Before a
+//! launch, the caller can use this module to check that a key pair in EC2 still contains the caller's own key.
 
 use base64::{
     Engine as _,
@@ -33,11 +33,11 @@ pub struct PublicKeyError {
     reason: String,
 }
 
-/// The longest line that is read. An RSA key of 16,384 bits has 2,800 letters.
+/// The longest line that is read. An RSA key of 16,384 bits has 2,800 characters.
 const LINE_BYTES_MAX: usize = 8 << 10;
 
 impl PublicKey {
-    /// Reads one line of OpenSSH's format.
+    /// Parses one line in OpenSSH's format.
     ///
     /// # Errors
     /// The line is malformed, or the key is neither RSA nor ED25519: EC2 refuses other kinds.
@@ -66,8 +66,8 @@ impl PublicKey {
         &self.line
     }
 
-    /// The fingerprint that EC2 shows for this key after the import. For ED25519, the result lacks the `=` at the end that EC2 shows, so
-    /// compare with [`PublicKey::has_fingerprint`].
+    /// The fingerprint that EC2 shows for this key after the import. For ED25519, EC2 adds a trailing `=`, which this function omits. To
+    /// check a fingerprint from EC2, use [`PublicKey::has_fingerprint`] instead of comparing the strings.
     pub fn fingerprint(&self) -> String {
         match self.kind {
             Kind::Ed25519 => BASE64_BARE.encode(Sha256::digest(&self.blob)),
@@ -78,7 +78,7 @@ impl PublicKey {
         }
     }
 
-    /// Whether a fingerprint that EC2 shows belongs to this key.
+    /// Whether `shown`, a fingerprint from EC2, belongs to this key.
     pub fn has_fingerprint(&self, shown: &str) -> bool {
         let shown = shown.strip_prefix("SHA256:").unwrap_or(shown).trim_end_matches('=');
         shown == self.fingerprint()
@@ -110,7 +110,7 @@ impl fmt::Debug for PublicKey {
     }
 }
 
-/// RFC 5280's SubjectPublicKeyInfo around RFC 8017's RSAPublicKey.
+/// Encodes an RSA key in DER: a SubjectPublicKeyInfo (RFC 5280) that contains an RSAPublicKey (RFC 8017).
 fn rsa_der(modulus: &[u8], exponent: &[u8]) -> Vec<u8> {
     // SEQUENCE { OID rsaEncryption (1.2.840.113549.1.1.1), NULL }
     const ALGORITHM: [u8; 15] = [0x30, 0x0d, 0x06, 0x09, 0x2a, 0x86, 0x48, 0x86, 0xf7, 0x0d, 0x01, 0x01, 0x01, 0x05, 0x00];

@@ -17,9 +17,9 @@ use std::{
 use ureq::{Agent, tls::TlsConfig};
 
 const STYLE: Style = Style { encode_path_twice: false, normalize_path: false, body_digest_header: true, sign_session_token: true };
-/// Enough for 16 MiB at 30 kB a second.
+/// The time limit for one attempt. It is enough to transfer 16 MiB at 30 kB a second.
 const ATTEMPT_MAX: Duration = Duration::from_secs(600);
-/// The waits before the second attempt and the later ones, in seconds.
+/// The pauses before the second, third and fourth attempts, in seconds.
 const WAITS: [u64; 3] = [1, 3, 9];
 /// The number of objects in one page of a list. `TEXT_BYTES_MAX` limits the size of such a page, and of an error response.
 const PAGE: u32 = 200;
@@ -46,7 +46,7 @@ pub struct Objects {
 struct Call<'a> {
     method: &'static str,
     url: String,
-    /// The first byte, and the number of bytes.
+    /// The offset and the length of the byte range to read.
     range: Option<(u64, u64)>,
     /// The file to send, and its SHA-256.
     body: Option<(&'a File, &'a str)>,
@@ -62,7 +62,7 @@ impl S3 {
     /// Stores the whole file. `sha256`: its digest in hexadecimal digits.
     ///
     /// # Errors
-    /// The storage refuses, or cannot be reached.
+    /// The service refuses the request, or cannot be reached.
     pub fn put(&self, key: &str, file: &File, sha256: &str) -> io::Result<()> {
         self.call(&Call { body: Some((file, sha256)), ..self.about("PUT", key) }).map(drop)
     }
@@ -86,7 +86,7 @@ impl S3 {
         }
     }
 
-    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the page before.
+    /// Lists objects whose keys begin with `prefix`. `page`: [`Objects::next`] of the previous page.
     ///
     /// # Errors
     /// As for `put`, or the answer is not a list.
@@ -164,7 +164,7 @@ impl S3 {
     }
 }
 
-/// Percent-encoding as Signature Version 4 demands it. `also` lists further bytes that are left unencoded.
+/// Percent-encodes `text` as required by Signature Version 4. `also` lists further bytes that are left unencoded.
 fn encoded(text: &str, also: &[u8]) -> String {
     let stays = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte) || also.contains(&byte);
     text.bytes().map(|byte| if stays(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") }).collect()

@@ -1,7 +1,7 @@
 //! Signature Version 4 (AWS General Reference, "Signing AWS API requests"), in headers.
 //!
-//! AWS refuses a wrong signature, but a valid signature over the wrong data would be a security hole. So Amazon's own code (`aws-sigv4`)
-//! computes the signature.
+//! This crate lets Amazon's own code (`aws-sigv4`) compute the signature, because a mistake could go unnoticed. AWS refuses a wrong
+//! signature, but it would accept a valid signature over the wrong data, and that would be a security hole.
 
 use crate::Credentials;
 use aws_credential_types::Credentials as AwsCredentials;
@@ -24,7 +24,7 @@ pub struct Request<'a> {
     pub method: &'a str,
     /// The whole address, percent-encoded as it is sent.
     pub url: &'a str,
-    /// All headers to sign, as they are sent. `host` comes from the address if it is missing.
+    /// All headers to sign, as they are sent. If `host` is missing, it is taken from `url`.
     pub headers: &'a [(&'a str, &'a str)],
     /// The whole body.
     pub body: &'a [u8],
@@ -37,14 +37,14 @@ pub struct Scope<'a> {
     pub region: &'a str,
     /// For example `ec2`.
     pub service: &'a str,
-    /// The present time. AWS refuses a request if this time is wrong by more than some minutes.
+    /// The present time. AWS refuses a request if this time is off by more than a few minutes.
     pub at: SystemTime,
 }
 
 /// Differences between services. The default is EC2's.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Style {
-    /// Encode the encoded path once more, as every service except S3 needs.
+    /// Encode the encoded path once more, as required by every service except S3.
     pub encode_path_twice: bool,
     /// Remove `.`, `..` and empty segments from the path.
     pub normalize_path: bool,
@@ -177,7 +177,7 @@ mod tests {
     fn the_error_for_an_invalid_address_names_it() {
         let credentials = Credentials::new("AKIDEXAMPLE", "secret", None);
         let error =
-            sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH).err().expect("a space is no part of a host");
+            sign_query("https://exa mple/", b"", &credentials, "a", SystemTime::UNIX_EPOCH).err().expect("a host cannot contain a space");
         assert!(error.to_string().contains("https://exa mple/"));
     }
 }

@@ -1,4 +1,4 @@
-//! Tests the client with services that send wrong or endless answers, send nothing, or have no trusted certificate.
+//! Tests the client against services that send wrong or endless answers, send nothing, or have no trusted certificate.
 
 use rcgen::{CertificateParams, KeyPair};
 use rustls::{ServerConfig, ServerConnection, StreamOwned, pki_types::PrivateKeyDer};
@@ -38,12 +38,12 @@ fn ask(address: &str) -> Error {
     let client = builder(format!("http://{address}")).build().expect("the settings are good");
     let started = Instant::now();
     let error = client.describe_instances(&[], &[]).expect_err("no EC2 answers there");
-    // The client gives up after one second at the latest. This limit is higher, because the machine may be slow.
+    // The client gives up after one second at the latest. The assertion allows much more time, because the machine may be slow.
     assert!(started.elapsed() < Duration::from_secs(100), "{:?}", started.elapsed());
     error
 }
 
-/// Reads one request with its head and its form. The result is empty if the client closes the connection.
+/// Reads one request: its head and its body (a form). The result is empty if the client closes the connection.
 fn request(stream: &mut impl Read) -> String {
     let mut text = Vec::new();
     let mut part = [0; 4096];
@@ -66,7 +66,7 @@ fn request(stream: &mut impl Read) -> String {
 
 fn reply(stream: &mut impl Write, status: &str, body: &str) {
     let text = format!("HTTP/1.1 {status}\r\ncontent-length: {}\r\n\r\n{body}", body.len());
-    // Writing fails if the client has closed the connection, for example at its time limit. That is no failure of the test.
+    // Writing fails if the client has closed the connection, for example at its time limit. That is not a test failure.
     let _ = stream.write_all(text.as_bytes());
     let _ = stream.flush();
 }
@@ -138,7 +138,7 @@ fn the_error_for_an_invalid_answer_contains_no_secret() {
     }
 }
 
-/// Each page arrives within the time limit, but not all pages together. So the time limit must end the call.
+/// Each page arrives within the time limit, but all pages together take longer. The limit applies to the whole call, so the call must fail.
 #[test]
 fn slow_pages_share_the_time_limit_of_one_call() {
     let address = serve(|mut stream| {
@@ -220,7 +220,7 @@ fn https_works_only_with_a_certificate_of_a_trusted_ca() {
     assert!(builder(format!("https://{address}")).trusted_roots("").build().is_err());
 }
 
-/// The first metadata service refuses only the first request for a token, the second one refuses all requests.
+/// Tests two metadata services. One is busy only for the first token request. The other is always busy.
 #[test]
 fn a_busy_metadata_service_is_asked_again_and_not_treated_as_missing() {
     for (status, found) in [("503 Busy", true), ("503 Always", false)] {

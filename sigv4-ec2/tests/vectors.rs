@@ -1,4 +1,4 @@
-//! Checks signatures with Amazon's published test cases: the same request, key and time must give the same signature.
+//! Checks signatures against Amazon's published test cases: the same request, key and time must give the same signature.
 
 use serde::Deserialize;
 use sigv4_ec2::{Credentials, Request, Scope, Style, sign};
@@ -46,7 +46,7 @@ impl Case {
         let mut headers: Vec<(String, String)> = Vec::new();
         for line in lines {
             match line.split_once(':') {
-                // RFC 9112, 5.2: a line that begins with a space continues the header above.
+                // RFC 9112, 5.2: a line that begins with a space is a continuation of the previous header.
                 _ if line.starts_with(' ') => {
                     let value = &mut headers.last_mut().expect("a header above").1;
                     value.push(' ');
@@ -125,13 +125,13 @@ fn all_published_signatures_are_reproduced() {
             wrong.push(folder.file_name().map(|name| name.to_string_lossy().into_owned()));
         }
     }
-    assert!(wrong.is_empty(), "other signatures than published: {wrong:?}");
+    assert!(wrong.is_empty(), "these cases do not match their published signatures: {wrong:?}");
     assert_eq!(compared, 38);
 }
 
 #[test]
 fn a_path_is_encoded_twice_where_the_service_wants_it() {
-    // These two cases have no context. Their signed requests show the key, the time, the region and the service.
+    // These two cases have no `context.json`. Their signed requests show the key, the time, the region and the service.
     let scopes = [
         ("double-encode-path", "us-east-1", "service", "2015-08-30T12:36:00Z"),
         ("double-url-encode", "us-east-2", "lambda", "2021-05-11T15:40:45Z"),
@@ -141,7 +141,7 @@ fn a_path_is_encoded_twice_where_the_service_wants_it() {
         let signed = fs::read_to_string(folder.join("header-signed-request.txt")).expect("every case has one");
         let published = signed.split("Signature=").nth(1).and_then(|rest| rest.lines().next()).expect("a signature");
         let key = signed.split("Credential=").nth(1).and_then(|rest| rest.split('/').next()).expect("a key");
-        // The test suites from which these two cases come publish the secrets beside the keys.
+        // These secrets are public: they appear next to the keys in the original test suites.
         let secret =
             if key == "ANOTREAL" { "notrealrnrELgWzOk3IfjzDKtFBhDby" } else { "wJalrXUtnFEMI/K7MDENG+bPxRfiCYEXAMPLEKEY" }.to_owned();
         let context = Context {

@@ -1,4 +1,4 @@
-//! Proves that a copy can be restored: reads all of its data.
+//! Verifies that a copy can be restored, by reading all of its data.
 
 use crate::{
     Checked, Error, Place, Secret,
@@ -7,10 +7,10 @@ use crate::{
     walk::DEPTH_MAX,
 };
 
-/// Reads all data of a snapshot and compares it with its digests.
+/// Reads all data of a snapshot and verifies each chunk and tree against its digest.
 ///
 /// # Errors
-/// The place failed, or data is missing or damaged.
+/// An operation on `place` failed, or data is missing or damaged.
 pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<Checked, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = repository.snapshot(snapshot)?.tree;
@@ -20,7 +20,7 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
     check.tree(&tree, 0)?;
 
     let Check { mut repository, needed, mut checked } = check;
-    // Reads the chunks in the order in which they are stored, so that most requests fetch several chunks.
+    // Read the chunks in the order in which they are stored, so that most requests fetch several chunks.
     let mut order: Vec<u32> = (0..).zip(needed).filter_map(|(position, is_needed)| is_needed.then_some(position)).collect();
     order.sort_unstable_by_key(|position| repository.index.order(*position as usize));
     for position in order {
@@ -31,7 +31,7 @@ pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<C
 
 struct Check<'a> {
     repository: Repository<'a>,
-    /// For each position in the index, whether the snapshot needs it.
+    /// For each position in the index, whether the snapshot needs the chunk or tree at that position.
     needed: Vec<bool>,
     checked: Checked,
 }
@@ -41,7 +41,7 @@ impl Check<'_> {
         if depth > DEPTH_MAX {
             return Err(damaged(&format!("tree {id}"), "its folders are too deep"));
         }
-        // Folders with the same content have the same tree.
+        // Folders with the same content share one tree, so this tree may have been visited already.
         if self.need(id)? {
             return Ok(());
         }
@@ -57,7 +57,7 @@ impl Check<'_> {
         Ok(())
     }
 
-    /// Notes that the snapshot needs a chunk or tree. Returns true if it was already noted.
+    /// Marks a chunk or tree as needed by the snapshot. Returns true if it was already marked.
     fn need(&mut self, id: &Id) -> Result<bool, Error> {
         let position = self.repository.position(id)?;
         Ok(std::mem::replace(&mut self.needed[position], true))

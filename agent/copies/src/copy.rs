@@ -1,4 +1,4 @@
-//! Makes a copy: most of it while the services run, the rest while they are paused.
+//! Makes a copy. Most of the data is read while the services run, and the rest while they are paused.
 
 use crate::{
     Copied, Error, Options, Place, Secret,
@@ -20,14 +20,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The maximum number of passes that read the folders while the services run. The last pass shows how long the pause will be.
+/// The maximum number of passes that read the folders while the services run. The duration of the last such pass predicts the length of the
+/// pause.
 const PASSES_MAX: u32 = 3;
 
-/// Copies folders into one new snapshot. `folders`: a name for each folder, which [`restore`](crate::restore) asks for, and its path.
+/// Copies folders into one new snapshot. Each item of `folders` has a name and a path. [`restore`](crate::restore) later selects a folder
+/// by that name.
 ///
-/// Copies most of the data while the services run. Then it calls `pause(true)`, reads again what has changed meanwhile, and calls
-/// `pause(false)`, even after an error. It never waits for `place` in between. If this process is killed while the services are paused, its
-/// parent must let them go on.
+/// Copies most of the data while the services run. Then calls `pause(true)`, rereads whatever has changed in the meantime, and calls
+/// `pause(false)`, even after an error. Between these two calls, the function never waits for `place`. If this process is killed while the
+/// services are paused, the parent process must resume the services.
 ///
 /// # Errors
 /// No snapshot is left after an error. If the services could not be resumed, the function returns that error rather than any other.
@@ -88,7 +90,7 @@ struct Copy<'a> {
     chunker: Chunker,
     options: &'a Options,
     tops: Vec<Top<'a>>,
-    /// What the last pass found; before the first pass, the last copy.
+    /// The location of the last pass's file lists. Before the first pass, this points to the file lists of the previous copy.
     before: Before,
     draft: Option<File>,
     /// When the last pass began.
@@ -96,13 +98,15 @@ struct Copy<'a> {
 }
 
 impl Copy<'_> {
-    /// Reads the folders until a pass is so short that the services can be paused for the next one.
+    /// Repeats passes over the folders while the services run. Stops once a pass is quick enough that the next one should fit into the
+    /// pause, or after `PASSES_MAX` passes.
     fn read_running(&mut self) -> Result<(Id, Counts), Error> {
         let mut pass = 0;
         loop {
             pass += 1;
             let (begin, started) = (now(), Instant::now());
-            // Writes all mapped pages to the disk. A write to a mapped page updates the file's times only if the page was clean.
+            // Flush all memory-mapped pages to the disk, so that later writes are noticed. A write to a mapped page updates the file's
+            // timestamps only if the page was clean.
             for top in &self.tops {
                 let failed = |source: rustix::io::Errno| Error::File { action: "copy", path: top.path.to_owned(), source: source.into() };
                 syncfs(&top.folder).map_err(failed)?;
@@ -115,7 +119,7 @@ impl Copy<'_> {
         }
     }
 
-    /// Pauses the services and reads what has changed since the last pass. Uses no network.
+    /// Pauses the services and reads what has changed since the last pass. Does not use the network.
     fn read_paused(&mut self, pause: &mut dyn FnMut(bool) -> io::Result<()>) -> Result<((Id, Counts), Duration), Error> {
         let limit = self.options.pause_max;
         let started = Instant::now();

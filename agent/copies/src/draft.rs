@@ -1,7 +1,7 @@
-//! What an earlier pass over the same folders found, so that the next pass reads changed files only.
+//! Stores the file lists that one pass over the folders produces, so that the next pass reads only the files that have changed.
 //!
 //! The first pass reads the previous copy's file lists from the repository. Each pass saves its own lists in a local file, the draft, so
-//! that the next pass needs no network while services are paused.
+//! that the next pass does not need the network while services are paused.
 
 use crate::{
     Error,
@@ -17,17 +17,17 @@ use std::{
     path::Path,
 };
 
-/// Where a folder's earlier list of files is.
+/// The location of a folder's file list from the previous pass or copy.
 #[derive(Clone, Copy)]
 pub enum Before {
     Nothing,
     /// In the repository.
     Tree(Id),
-    /// At this offset in the draft of the pass before.
+    /// At this offset in the draft of the previous pass.
     Draft(u64),
 }
 
-/// The lists of files of one pass. Each folder's list is followed by offsets that point to its subfolders' lists.
+/// The file lists that one pass has written. Each folder's list is followed by offsets that point to its subfolders' lists.
 pub struct Draft {
     file: BufWriter<File>,
     length: u64,
@@ -56,7 +56,7 @@ impl Draft {
     }
 }
 
-/// Reads a folder's earlier list of files, and the offsets of its folders.
+/// Reads a folder's earlier file list, and the offsets of its subfolders' lists.
 pub fn read(before: Before, draft: Option<&File>, repository: &mut Repository<'_>) -> Result<(Vec<u8>, Vec<u64>), Error> {
     match (before, draft) {
         (Before::Tree(id), _) => Ok((repository.tree_json(&id)?, Vec::new())),
@@ -79,8 +79,8 @@ fn read_draft(draft: &File, offset: u64) -> io::Result<(Vec<u8>, Vec<u64>)> {
     Ok((tree, offsets))
 }
 
-/// The nodes of an earlier list in the order of their names. Each node is parsed only when it is reached, because a list can have many
-/// thousands.
+/// Iterates over the nodes of an earlier file list, sorted by name. A node is restic's term for an entry of a folder. Each node is parsed
+/// only when it is reached, because a list can have many thousands.
 pub struct Old<'a> {
     nodes: std::vec::IntoIter<&'a RawValue>,
     folders: std::slice::Iter<'a, u64>,
@@ -101,7 +101,8 @@ impl<'a> Old<'a> {
         Ok(old)
     }
 
-    /// The node with this name, and where its own list is if it is a folder. The caller must ask for names in sorted order.
+    /// Returns the node with this name. For a folder, also returns the location of the folder's own file list. The caller must ask for
+    /// names in sorted order.
     pub fn take(&mut self, name: &[u8]) -> Result<Option<(Node, Before)>, Error> {
         while let Some((next, ..)) = &self.next {
             if next.as_slice() > name {
@@ -120,7 +121,7 @@ impl<'a> Old<'a> {
     fn advance(&mut self) -> Result<(), Error> {
         let Some(json) = self.nodes.next() else { return Ok(()) };
         let node: Node = serde_json::from_str(json.get()).map_err(bad_tree)?;
-        let name = unquote(&node.name).ok_or_else(|| damaged("a tree", "it has an impossible name of a file"))?;
+        let name = unquote(&node.name).ok_or_else(|| damaged("a tree", "it contains an invalid file name"))?;
         let before = match node.subtree {
             Some(tree) if node.kind == NodeKind::Dir => self.folders.next().map_or(Before::Tree(tree), |offset| Before::Draft(*offset)),
             _ => Before::Nothing,

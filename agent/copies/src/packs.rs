@@ -1,7 +1,7 @@
-//! Writes chunks and trees into packs, and the packs into the repository.
+//! Collects blobs (chunks and trees) in larger files, called packs, and uploads the packs to the repository.
 //!
-//! A pack first grows in a file on this machine, because its name is the digest of its whole content. While services are paused, finished
-//! packs stay on this machine, because a slow upload would prolong the pause.
+//! A pack is first built in a local file. It cannot be uploaded before it is complete, because its name is the digest of its whole content.
+//! While services are paused, finished packs stay on this machine, because a slow upload would prolong the pause.
 
 use crate::{
     Error, Place,
@@ -21,8 +21,9 @@ use zstd::bulk::Compressor;
 
 /// A pack is finished when it reaches this size.
 const PACK_BYTES: u64 = 16 << 20;
-/// An index file is written when this many blobs or packs are not listed in one yet, so it may list a few more. After a crash, the next
-/// copy reuses the data that index files list.
+/// A new index file is written once this many blobs (or `INDEX_PACKS` packs) have been uploaded since the last one. The check runs after
+/// each upload, so an index file can list slightly more than that. After a crash, the next copy reuses all data that is listed in an index
+/// file.
 const INDEX_BLOBS: usize = 4096;
 const INDEX_PACKS: usize = 32;
 
@@ -31,7 +32,7 @@ pub struct Packs {
     spool_bytes_max: u64,
     key: Key,
     compressor: Compressor<'static>,
-    /// Holds one encrypted blob. It is kept, so that memory does not become fragmented.
+    /// Holds one encrypted blob. The buffer is reused, so that memory does not become fragmented.
     buffer: Vec<u8>,
     /// The open packs. Chunks and trees go into separate packs, because restic reads them differently.
     open: [Option<Pack>; 2],
@@ -39,7 +40,7 @@ pub struct Packs {
     waiting: Vec<(File, u64, IndexPack)>,
     /// Packs that are uploaded, but not listed in an index file yet.
     unlisted: IndexFile,
-    /// Bytes written to the repository, or waiting for it.
+    /// Bytes written to the repository, or waiting to be uploaded.
     pub new_bytes: u64,
 }
 
@@ -57,7 +58,7 @@ impl Packs {
         Ok(Packs { spool, spool_bytes_max, key, compressor, buffer, open, waiting, unlisted: IndexFile::default(), new_bytes: 0 })
     }
 
-    /// Adds a chunk or a tree, unless the repository has it. Uses no network.
+    /// Adds a chunk or a tree, unless the repository already has it. Does not use the network.
     pub fn add(&mut self, index: &mut Index, kind: BlobKind, bytes: &[u8]) -> Result<Id, Error> {
         let id = Id(sha256(bytes));
         if index.has(&id) {
@@ -67,10 +68,7 @@ impl Packs {
         self.key.seal_in_place(&mut self.buffer);
         let length = self.buffer.len() as u64;
         if bytes.len() > BLOB_BYTES_MAX || length > SEALED_BYTES_MAX {
-            return Err(Error::TooMuch {
-                what: "the list of files of a folder".to_owned(),
-                limit: format!("{} MiB", BLOB_BYTES_MAX >> 20),
-            });
+            return Err(Error::TooMuch { what: "a folder's file list".to_owned(), limit: format!("{} MiB", BLOB_BYTES_MAX >> 20) });
         }
 
         let is_tree = kind == BlobKind::Tree;
@@ -94,7 +92,7 @@ impl Packs {
         Ok(id)
     }
 
-    /// Ends a pack with the list of its blobs.
+    /// Finishes a pack by appending the list of its blobs.
     fn finish(&mut self, is_tree: bool) -> Result<(), Error> {
         let Some(mut pack) = self.open[usize::from(is_tree)].take() else { return Ok(()) };
         let mut header = Vec::with_capacity(pack.blobs.len() * 41);
@@ -115,12 +113,12 @@ impl Packs {
         self.waiting.push((pack.file, pack.length, IndexPack { id, blobs: pack.blobs }));
         if self.waiting.iter().map(|(_, length, _)| length).sum::<u64>() > self.spool_bytes_max {
             let limit = format!("{} MiB", self.spool_bytes_max >> 20);
-            return Err(Error::TooMuch { what: "the data that waits for its upload".to_owned(), limit });
+            return Err(Error::TooMuch { what: "the data waiting to be uploaded".to_owned(), limit });
         }
         Ok(())
     }
 
-    /// Writes the finished packs into the repository, and sometimes an index file.
+    /// Uploads the finished packs to the repository. Also writes an index file if one is due.
     pub fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
             let name = format!("data/{}/{}", &pack.id.to_string()[..2], pack.id);
@@ -131,7 +129,7 @@ impl Packs {
         if blobs >= INDEX_BLOBS || self.unlisted.packs.len() >= INDEX_PACKS { self.list(place) } else { Ok(()) }
     }
 
-    /// Writes everything that is left, so that a snapshot may name it.
+    /// Uploads all remaining packs and lists them in an index file, so that a snapshot may refer to their blobs.
     pub fn flush(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         self.finish(false)?;
         self.finish(true)?;
@@ -144,7 +142,7 @@ impl Packs {
         if index.packs.is_empty() { Ok(()) } else { self.write(place, "index", &index).map(drop) }
     }
 
-    /// Writes a file outside of packs.
+    /// Writes a file that is not a pack: an index or a snapshot.
     pub fn write(&mut self, place: &mut dyn Place, folder: &str, content: &impl Serialize) -> Result<Id, Error> {
         let json = serde_json::to_vec(content).expect("the repository's types have only text as keys");
         // A first byte of 2 means that the rest is compressed.
@@ -163,13 +161,13 @@ impl Packs {
         move |source| Error::File { action: "prepare data in", path, source }
     }
 
-    /// Puts the text into `buffer`, after room for the nonce. Returns the uncompressed length, or 0 if the text is stored without
-    /// compression.
+    /// Compresses `bytes` into `buffer`, leaving room for the nonce at the start. Returns the uncompressed length, or 0 if the bytes are
+    /// stored without compression.
     fn fill_buffer(&mut self, bytes: &[u8]) -> io::Result<u32> {
         self.buffer.clear();
         self.buffer.resize(NONCE_BYTES + zstd::zstd_safe::compress_bound(bytes.len()), 0);
         let length = self.compressor.compress_to_buffer(bytes, &mut self.buffer[NONCE_BYTES..])?;
-        // Photos and archives hardly become smaller, and are faster to read as they are.
+        // Photos and archives barely compress, and are faster to read if stored uncompressed.
         if length < bytes.len() - bytes.len() / 32 {
             self.buffer.truncate(NONCE_BYTES + length);
             return Ok(bytes.len() as u32);

@@ -1,4 +1,4 @@
-//! Where the files of a repository are: the trait, and the simplest place, a folder.
+//! The trait `Place`, which stores the files of a repository, and its simplest implementation, a local folder.
 
 use std::{
     fs::{self, File},
@@ -6,23 +6,24 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Where a repository's files are: a folder, another node, or S3. [`is_name`] says which names the files have.
+/// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
 pub trait Place {
-    /// Stores a file whole or not at all. `content` has exactly `length` bytes. If the file exists already, its content is the same.
+    /// Stores a file atomically. `content` has exactly `length` bytes. If a file of this name already exists, the implementation can assume
+    /// that it has the same content.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
     fn put(&mut self, name: &str, length: u64, content: &mut dyn Read) -> io::Result<()>;
 
-    /// Reads `length` bytes that begin at `from`, fewer if the file ends before. If `length` is 0, reads up to the end. Callers ask for at
-    /// most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
+    /// Reads `length` bytes that begin at `from`, or fewer if the file ends earlier. If `length` is 0, reads up to the end. Callers ask for
+    /// at most [`GET_BYTES_MAX`](crate::GET_BYTES_MAX).
     ///
     /// # Errors
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
     /// Lists the files in `index`, `keys` or `snapshots`, each with its full name (like `index/…`) and its length. A folder that does not
-    /// exist is empty.
+    /// exist is treated as empty.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -35,8 +36,9 @@ pub trait Place {
     fn delete(&mut self, name: &str) -> io::Result<()>;
 }
 
-/// Whether a repository may have a file of this name: `config`, `data/ab/abcd…`, or `…` in `index`, `keys`, `locks` or `snapshots`. `…` is
-/// a SHA-256 digest. A place that receives names from another machine must refuse every name that fails this test.
+/// Whether `name` is a valid name for a file of a repository. The valid names are `config`, `index/DIGEST`, `keys/DIGEST`, `locks/DIGEST`,
+/// `snapshots/DIGEST` and `data/XX/DIGEST`. `DIGEST` is a SHA-256 digest in hexadecimal, and `XX` is its first two digits. A place that
+/// receives names from another machine must refuse every name that fails this test.
 pub fn is_name(name: &str) -> bool {
     let is_digest = |text: &str| text.len() == 64 && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'));
     match *name.split('/').collect::<Vec<_>>() {
@@ -66,7 +68,7 @@ impl Place for Folder {
         let path = self.path(name)?;
         let folder = path.parent().expect("the path of a file has a folder");
         fs::create_dir_all(folder)?;
-        // Writes to a temporary name first, so that a crash cannot leave half a file under the real name.
+        // Write to a temporary name first, so that a crash cannot leave half a file under the real name.
         let mut file = tempfile::Builder::new().prefix(".new-").tempfile_in(&self.0)?;
         let written = io::copy(&mut content.take(length), &mut file)?;
         if written != length {
@@ -75,7 +77,7 @@ impl Place for Folder {
         file.flush()?;
         file.as_file().sync_all()?;
         file.persist(&path)?;
-        // Makes the name durable.
+        // Sync the folder, so that the rename survives a crash.
         File::open(folder)?.sync_all()
     }
 

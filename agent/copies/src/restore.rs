@@ -1,7 +1,7 @@
 //! Restores a folder of a snapshot.
 //!
-//! Each file is created in a folder that this process has just created and holds open. No file is replaced. So nothing outside of
-//! the new folder can change, whatever names and links the copy has.
+//! Each file is created in a folder that this process has just created and holds open. No file is replaced. So nothing outside of the new
+//! folder can change, even if the copy contains malicious names or links.
 
 use crate::{
     Error, Place, Restored, Secret,
@@ -26,12 +26,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Restores one folder of a snapshot. `into` must not exist, or be an empty folder. `into` appears only when all data is on the disk. Until
-/// then, the data is in a temporary folder beside it, whose name begins with `.restore-`. After a crash, the caller must delete the
-/// temporary folder. `snapshot`: an id, or `latest` for the newest one.
+/// Restores one folder of a snapshot. `into` must be an empty folder or a path that does not exist yet. The data appears in `into` only
+/// when all of it is on the disk. Until then, the data is in a temporary folder named `.restore-…` beside `into`. After a
+/// crash, the caller must delete the temporary folder. `snapshot`: an id, or `latest` for the newest one.
 ///
 /// # Errors
-/// After an error, `into` is unchanged, unless only the final sync of its parent folder failed.
+/// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
 pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = match snapshot {
@@ -56,7 +56,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     restore.fill(open.as_fd(), &top, 0)?;
     let restored = restore.restored;
     rustix::fs::syncfs(&open).map_err(|error| failed(error.into()))?;
-    // Refuses if `into` has files.
+    // The rename fails if `into` is not empty.
     fs::rename(new.path(), into).map_err(failed)?;
     // The temporary folder was renamed, so there is nothing to delete.
     let _ = new.keep();
@@ -66,11 +66,11 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
 
 struct Restore<'a> {
     repository: Repository<'a>,
-    /// Where the folder will be, for messages.
+    /// The final path of the restored folder, for error messages.
     top: &'a Path,
-    /// The current file, from the top.
+    /// The path of the current file, relative to the restored folder.
     path: PathBuf,
-    /// Maps the inode and device of each restored file with several hard links to its path from the top.
+    /// The restored files that have several hard links. Maps each file's inode and device to its path within the restored folder.
     links: HashMap<(u64, u64), PathBuf>,
     root: BorrowedFd<'a>,
     restored: Restored,
@@ -84,7 +84,7 @@ impl Restore<'_> {
             return Err(damaged(&format!("tree {tree}"), "its folders are too deep"));
         }
         for node in self.repository.tree(tree)?.nodes {
-            let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it has an impossible name of a file"))?;
+            let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
             self.path.push(OsStr::from_bytes(&name));
             self.node(folder, &name, &node, depth)?;
             self.path.pop();
@@ -138,7 +138,7 @@ impl Restore<'_> {
 impl Restore<'_> {
     fn write(&mut self, file: &File, node: &Node) -> Result<(), Error> {
         let mut length = 0;
-        // Remembers the last chunk that had only zeros, because a sparse file repeats that chunk many times.
+        // Remember the last chunk that contained only zeros, because a sparse file repeats that chunk many times.
         let mut zeros = None;
         for id in node.content.iter().flatten() {
             let position = self.repository.position(id)?;
@@ -160,12 +160,12 @@ impl Restore<'_> {
             return Err(damaged("a tree", &format!("{} has {length} bytes instead of {}", self.path.display(), node.size)));
         }
         self.restored.bytes += length;
-        // Makes a hole of zeros at the end.
+        // Chunks of zeros were not written. If the file ends with such chunks, setting the length adds them as a hole.
         file.set_len(length).map_err(|error| self.io_failed(error))
     }
 
-    /// Sets the attributes of a file or folder that is complete. A change of the owner clears capabilities and some bits of the mode, so
-    /// the owner is set first. The times are set last.
+    /// Sets the attributes of a file or folder once its content is complete. Changing the owner clears capabilities and some bits of the
+    /// mode, so the owner is set first. The times are set last.
     fn finish(&mut self, file: BorrowedFd<'_>, node: &Node) -> Result<(), Error> {
         let is_owned = self.allowed(fchown(file, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid))))?;
         let mut is_complete = is_owned;
@@ -174,14 +174,14 @@ impl Restore<'_> {
             is_complete &= self.allowed(fsetxattr(file, attribute.name.as_str(), value, XattrFlags::empty()))?;
         }
         self.restored.without_owner += u64::from(!is_complete);
-        // If the owner could not be set, drops the set-user-id and set-group-id bits, so that a program does not run with a different
+        // If the owner could not be set, drop the set-user-id and set-group-id bits, so that a program does not run with a different
         // owner's rights.
         let mode = unix_mode(node.mode) & if is_owned { 0o7777 } else { 0o1777 };
         fchmod(file, Mode::from_raw_mode(mode)).map_err(|error| self.failed(error))?;
         futimens(file, &times(node)).map_err(|error| self.failed(error))
     }
 
-    /// The same for a symbolic link, which cannot be opened.
+    /// Sets the owner and the times of a symbolic link. `finish` cannot do this, because a link cannot be opened.
     fn finish_link(&mut self, folder: BorrowedFd<'_>, name: &[u8], node: &Node) -> Result<(), Error> {
         let owner = chownat(folder, name, Some(Uid::from_raw(node.uid)), Some(Gid::from_raw(node.gid)), AtFlags::SYMLINK_NOFOLLOW);
         self.restored.without_owner += u64::from(!self.allowed(owner)?);

@@ -39,7 +39,7 @@ fn up(ready: bool) -> TaskEvent {
     TaskEvent::Up { pid: 9, ports: BTreeMap::from([(80, 4000)]), ready, limits: None }
 }
 
-/// A supervisor without tasks on disk, whose orders come from a leader.
+/// A supervisor that has found no tasks on the disk and has received these orders from a leader.
 fn supervisor(orders: Vec<TaskOrder>) -> TaskSupervisor {
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle_found(vec![], 0);
@@ -48,7 +48,7 @@ fn supervisor(orders: Vec<TaskOrder>) -> TaskSupervisor {
     supervisor
 }
 
-/// The calls as words: `start 1`, `stop 1`, `forget 1`.
+/// Polls the supervisor, and returns its calls as short texts, like `start 1`, `stop 1` or `forget 1`.
 fn calls(supervisor: &mut TaskSupervisor, now: u64) -> Vec<String> {
     let word = |call: TaskCall| match call {
         TaskCall::Start { order, .. } => format!("start {}", order.number.0),
@@ -95,19 +95,19 @@ fn no_task_starts_before_the_disk_was_read_and_a_leader_has_answered() {
     let mut supervisor = TaskSupervisor::new();
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
-    assert!(calls(&mut supervisor, 0).is_empty(), "the task may run already");
+    assert!(calls(&mut supervisor, 0).is_empty(), "nothing must start, because the task might already be running");
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
-    assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running, and may be paused");
-    assert_eq!(state(&supervisor, 1), TaskState::Running, "a task that was found running needs no grace");
+    assert_eq!(calls(&mut supervisor, 2), ["resume 1"], "the task was found running and might be paused, so it must be resumed");
+    assert_eq!(state(&supervisor, 1), TaskState::Running, "a task that was found running needs no grace period");
 
     let mut supervisor = TaskSupervisor::new();
     supervisor.handle(FIRST, up(true), 1);
     supervisor.handle_found(vec![order(1, true)], 1);
     supervisor.set_orders([order(2, true)]);
-    assert!(calls(&mut supervisor, 2).is_empty(), "with old records, no task starts or ends");
+    assert!(calls(&mut supervisor, 2).is_empty(), "no task must start or stop because of old records");
     supervisor.set_trusted(true);
-    assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away ends before others start");
+    assert_eq!(calls(&mut supervisor, 3), ["resume 1", "stop 1"], "a task that was moved away must end before others start");
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(0)), 4);
     assert_eq!(calls(&mut supervisor, 5), ["forget 1", "start 2"]);
 }
@@ -203,7 +203,7 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     calls(&mut supervisor, 0);
     supervisor.handle(FIRST, up(false), 100);
     supervisor.set_orders([held(1, Some(Hold::Stop)), held(2, Some(Hold::Stop))]);
-    assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "no new task starts");
+    assert_eq!(calls(&mut supervisor, 5_000), ["stop 1"], "a held task must not start");
     assert_eq!((state(&supervisor, 1), state(&supervisor, 2)), (TaskState::Stopping, TaskState::Held));
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 5_100);
     assert!(calls(&mut supervisor, 70_000).is_empty());
@@ -217,7 +217,7 @@ fn below_the_minimum_tasks_stop_and_start_again_afterwards() {
     calls(&mut supervisor, 71_000);
     supervisor.set_orders([order(1, true), order(2, true)]);
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Signal(15)), 71_100);
-    assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the hold ended before the task did");
+    assert_eq!(calls(&mut supervisor, 71_100), ["start 1"], "the task must restart: the hold was lifted before it exited");
 }
 
 #[test]
@@ -258,13 +258,13 @@ fn lost_output_is_reported_until_the_task_fails() {
     calls(&mut supervisor, 1_100);
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 3, bytes: 1_500 }, 1_200);
     assert_eq!(state(&supervisor, 1), TaskState::Running);
-    assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing in its log, because writing to the disk failed");
-    // Some programs end with exit code 0 when they get the stop signal.
+    assert_eq!(supervisor.seen()[0].error, "at least 3 lines (2 KiB) are missing from its log, because writing to the disk failed");
+    // The task counts as failed despite exit code 0, because some programs exit with 0 when they get the stop signal.
     supervisor.handle(FIRST, TaskEvent::Failed { exit: Exit::Code(0), why: "killed: too much memory".into() }, 1_300);
     assert_eq!((supervisor.seen()[0].error.as_str(), supervisor.seen()[0].exit), ("killed: too much memory", Some(Exit::Code(0))));
     assert_eq!(supervisor.deadline(), Some(1_800), "a failed task is restarted");
     supervisor.handle(FIRST, TaskEvent::OutputLost { lines: 4, bytes: 2_000 }, 1_400);
-    assert!(supervisor.seen()[0].error.starts_with("killed"), "the reason of the end replaces the earlier error");
+    assert!(supervisor.seen()[0].error.starts_with("killed"), "the failure reason replaces the earlier error");
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_container_starts_when_its_image_is_there() {
     supervisor.handle(FIRST, TaskEvent::Ended(Exit::Code(1)), 900_800);
     assert_eq!(calls(&mut supervisor, 910_000), ["fetch redis for 1"], "the image is fetched again, because it may have been removed");
 
-    // The task is no longer wanted. The answer to the fetch changes nothing.
+    // Mark the task as no longer wanted. The answer to the fetch must then change nothing.
     contained.wanted = false;
     supervisor.set_orders([contained]);
     assert!(calls(&mut supervisor, 910_100).is_empty());
@@ -308,7 +308,7 @@ fn an_unavailable_registry_does_not_end_a_task_for_good() {
             now = due;
         }
         assert_eq!(waits, [500, 1_000, 2_000, 4_000, 8_000, 16_000, 32_000, BACKOFF_MS_MAX, BACKOFF_MS_MAX]);
-        assert_eq!(supervisor.seen()[0].restarts, 0, "the program did not run yet");
+        assert_eq!(supervisor.seen()[0].restarts, 0, "a failed fetch must not count as a restart");
     }
 }
 
@@ -322,7 +322,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     };
     let mut supervisor = supervisor(vec![order(1, true)]);
     supervisor.set_next_images(vec![next(2)]);
-    assert_eq!(calls(&mut supervisor, 0), ["start 1"], "the present version starts first");
+    assert_eq!(calls(&mut supervisor, 0), ["start 1"], "the current version must start first");
     supervisor.handle(FIRST, up(true), 100);
     assert_eq!(
         (supervisor.deadline(), calls(&mut supervisor, 100)),
@@ -343,7 +343,7 @@ fn the_next_image_is_fetched_while_the_present_task_runs() {
     assert_eq!((seen(&supervisor).2, calls(&mut supervisor, 1_000)), (None, vec!["fetch valkey for version 3".to_owned()]));
 }
 
-/// A process runs, and the runtime checks it.
+/// The `Up` event of a process that has a health check.
 fn checked(ready: bool) -> TaskEvent {
     TaskEvent::Up { pid: 9, ports: BTreeMap::new(), ready, limits: Some(HealthLimits { failures: 3, grace_ms: 60_000 }) }
 }
@@ -368,7 +368,7 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
     assert_eq!(
         supervisor.seen()[0].unhealthy.as_deref(),
         Some("not healthy yet: refused"),
-        "the start takes long, so people see the reason"
+        "the reason must be shown when the start takes a long time"
     );
     supervisor.handle(FIRST, PASSES, 5_000);
     assert_eq!((state(&supervisor, 1), supervisor.seen()[0].unhealthy.clone()), (TaskState::Running, None));
@@ -391,7 +391,7 @@ fn a_checked_task_runs_from_its_first_passed_check_and_is_restarted_after_three_
     supervisor.handle(FIRST, PASSES, 8_700);
     let seen = &supervisor.seen()[0];
     assert_eq!((seen.state, seen.restarts, seen.error.as_str()), (TaskState::Running, 1, ""));
-    assert_eq!(seen.unhealthy, Some(format!("restarted: {why}")), "the reason stays");
+    assert_eq!(seen.unhealthy, Some(format!("restarted: {why}")), "the reason for the restart must stay visible");
 }
 
 #[test]
@@ -433,7 +433,7 @@ fn a_daemon_that_could_not_start_a_task_again_does_not_end_it() {
     supervisor.handle_found(vec![order(1, true)], 0);
     supervisor.handle(FIRST, TaskEvent::LacksSecrets, 1);
     (0..5).for_each(|now| supervisor.handle(FIRST, fails("refused"), now));
-    assert_eq!((calls(&mut supervisor, 10).len(), supervisor.deadline()), (0, None), "no leader has answered");
+    assert_eq!((calls(&mut supervisor, 10).len(), supervisor.deadline()), (0, None), "nothing must happen until a leader has answered");
     supervisor.set_orders([order(1, true)]);
     supervisor.set_trusted(true);
     assert_eq!(calls(&mut supervisor, 20), ["resume 1", "secrets 1", "stop 1"]);

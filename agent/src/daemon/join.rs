@@ -1,8 +1,10 @@
-//! How a node joins a cluster. It asks one seed after the other, until one admits it or refuses it for good.
+//! How a node joins a cluster. The node asks one seed after the other, until a seed admits it or refuses it permanently.
 //!
-//! The node saves its key before the first request. After a crash it asks again as the same node: if the first request already used up the
-//! token, the cluster sends the same certificate again. Before it asks, it uses the CA that the token names to check that the server is a
-//! manager. The node never sends the token, but uses it to sign the request.
+//! The node saves its key before the first request, so after a crash it asks again as the same node. If the first request has already used
+//! up the token, the cluster sends the same certificate again.
+//!
+//! The token identifies the cluster's CA. Before the node sends a request, it uses this CA to check that the server is a manager. The token
+//! is never sent; the node only uses it to sign the request.
 
 use super::{
     config::Config,
@@ -51,20 +53,20 @@ pub enum JoinError {
 /// Asks until a cluster admits the node, and saves the certificate and the identity.
 ///
 /// # Errors
-/// A seed refused this node for good or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
+/// A seed refused this node permanently or sent an invalid reply, all seeds belong to another cluster, or a file cannot be written.
 pub async fn join(mut applicant: Applicant<'_>, seeds: &[String]) -> Result<Identity, JoinError> {
     let mut pause = PAUSE_MIN;
     loop {
         match applicant.round(seeds).await? {
             Round::In(identity) => return Ok(*identity),
-            // If only some seeds have a different CA from the token's, another cluster may have taken over their addresses. If all have a
-            // different CA, the token is wrong.
+            // If every seed has a different CA from the one in the token, the token is wrong. If only some seeds have a different CA, keep
+            // trying, because another cluster may have taken over their addresses.
             Round::Out { others, asked, .. } if others.len() == asked && asked > 0 => {
                 return Err(JoinError::OtherCluster { address: others.into_iter().next_back().unwrap_or_default() });
             }
             Round::Out { .. } => {}
         }
-        // Random pauses: many nodes may start at once and must not ask at the same moments.
+        // Randomize the pause, so that nodes that start together do not all ask at the same moment.
         async_io::Timer::after(pause.mul_f32(0.5 + pki::random_fraction())).await;
         pause = (pause * 2).min(PAUSE_MAX);
     }
@@ -75,7 +77,7 @@ pub enum Round {
     In(Box<Identity>),
     Out {
         asked: usize,
-        /// Addresses that showed a different CA from the token's.
+        /// The addresses of the seeds whose CA differs from the one in the token.
         others: Vec<String>,
         seen: Seen,
     },
@@ -131,10 +133,10 @@ impl<'a> Applicant<'a> {
         &self.key
     }
 
-    /// Asks each seed once, except this node's own address, until one admits this node.
+    /// Asks each seed once, and stops as soon as one admits this node. Skips this node's own address.
     ///
     /// # Errors
-    /// A seed refused this node for good or sent an invalid reply, or a file cannot be written.
+    /// A seed refused this node permanently or sent an invalid reply, or a file cannot be written.
     pub async fn round(&mut self, seeds: &[String]) -> Result<Round, JoinError> {
         let (mut asked, mut others, mut seen) = (0, Vec::new(), Seen::default());
         for address in super::seeds::addresses(seeds).await {
@@ -159,11 +161,11 @@ impl<'a> Applicant<'a> {
         Ok(Round::Out { asked, others, seen })
     }
 
-    /// Logs a problem of a seed, unless it is the same one as last time.
+    /// Logs a problem with a seed, unless the same problem was the last one logged for this seed.
     fn tell(&mut self, address: String, why: String) {
         if self.logged.get(&address) != Some(&why) {
             log::warn!("cannot join yet: {why}");
-            // Limit the size of the map, because a list of seeds may contain new addresses each time.
+            // Limit the size of the map, because a list of seeds may contain new addresses each time it is read.
             if self.logged.len() >= SEEDS_MAX {
                 self.logged.clear();
             }
@@ -183,16 +185,17 @@ impl<'a> Applicant<'a> {
     }
 }
 
-/// The certificate must be for our key and signed by the CA that the token names.
+/// Checks that the certificate is for our key and is signed by the CA that the token names.
 fn check(seed: &str, admitted: &Admitted, token: &JoinToken, node: NodeId, key: &[u8]) -> Result<ClusterId, JoinError> {
     let bad_reply = |why: &str| JoinError::BadReply { address: seed.to_owned(), why: why.to_owned() };
     if pki::ca_digest(&admitted.ca) != token.ca_digest {
         return Err(bad_reply("its CA is not the one in the token"));
     }
     if admitted.node != node.to_string() {
-        return Err(bad_reply("it admits another node"));
+        return Err(bad_reply("it is for a different node"));
     }
-    // Installing the certificate here runs the checks that TLS will make later, before any file is written.
+    // Install the certificate in a temporary `Trust`. This runs the checks that TLS will make later, so a bad certificate is noticed before
+    // any file is written.
     let trust = pki::Trust::new();
     trust.install(&admitted.certificate, key, &admitted.ca).map_err(|source| JoinError::Reply { address: seed.to_owned(), source })?;
     let identity = trust.identity().expect("the lines above have installed it");

@@ -1,4 +1,5 @@
-//! Runs provider calls. A call waits for processes or for answers of the cloud, so it occupies a thread until it ends.
+//! Runs calls to the provider, which launches and terminates machines. A call blocks while it waits for a process or for the cloud's
+//! answer, so each call runs on a helper thread.
 
 use super::config::ProviderConfig;
 use crate::{
@@ -16,10 +17,10 @@ use proto::Spawner;
 use smol::lock::Semaphore;
 use std::sync::Arc;
 
-/// Calls that run at the same time; further calls wait.
+/// The maximum number of calls that run at the same time. Further calls wait.
 const CALLS_MAX: usize = 3;
 
-/// The provider that this node's configuration names.
+/// The provider specified in this node's configuration.
 pub struct Provider {
     machines: Arc<dyn Machines>,
     spawner: Spawner,
@@ -59,7 +60,7 @@ impl Provider {
         self.spawner.0.spawn(carried_out).detach();
     }
 
-    /// The result of every provider call if this node's configuration names no provider.
+    /// The result that every provider call gets if this node has no provider configured.
     pub fn absent() -> Provided {
         Provided::Failed { why: "this node's configuration names no provider".into(), final_: false }
     }

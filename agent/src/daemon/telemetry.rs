@@ -1,8 +1,8 @@
-//! The daemon's log, for people, on stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
+//! Writes the daemon's human-readable log to stderr. A line looks like this: `2026-08-01T10:00:00.123Z INFO  agent::daemon: text`.
 //!
-//! Other machines can make a node log a lot. So the length and the rate of the lines are limited, and also the size of the
-//! file that they go to (an instance's `discod.log`). Control characters are escaped: a message cannot forge another log
-//! line. If the reader of stderr is too slow, lines are lost; the daemon never waits for it.
+//! Other machines can cause a node to write many log lines. So there are limits on the length of a line, on the rate of lines, and on the
+//! size of the log file (an instance's `discod.log`). Control characters are escaped, so that a message cannot forge another log line. The
+//! daemon never waits for the reader of stderr. If the reader is too slow, lines are lost.
 
 use crate::{
     drivers::{
@@ -22,11 +22,11 @@ use std::{
 };
 use time::UtcDateTime;
 
-/// Which lines are wanted: `info`, `debug`, `warn,agent::logic=debug`.
+/// Selects the lines to log. Examples: `info`, `debug`, `warn,agent::logic=debug`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Filter {
     default: LevelFilter,
-    /// Longest target first.
+    /// The level of each log target, sorted so that the longest target comes first.
     targets: Vec<(String, LevelFilter)>,
 }
 
@@ -48,7 +48,7 @@ impl Filter {
         Some(filter)
     }
 
-    /// The filter in `DISCO_LOG`. The default filter if the variable is missing or invalid.
+    /// Returns the filter in `DISCO_LOG`, or the default filter if the variable is missing or invalid.
     pub fn from_environment() -> Filter {
         std::env::var("DISCO_LOG").ok().and_then(|text| Filter::parse(&text)).unwrap_or_default()
     }
@@ -145,10 +145,11 @@ impl Log for Logger {
 /// The number of bytes that a pipe accepts without blocking when poll(2) reports it as writable (pipe(7), PIPE_BUF).
 const PIPE_BYTES: usize = 4096;
 
-/// Writes as much to stderr as it accepts without blocking. Returns false if it accepts nothing.
+/// Writes as much as possible to stderr without blocking. Returns false if nothing could be written.
 fn write_without_waiting(bytes: &[u8], into_file: bool) -> bool {
     let mut stderr = io::stderr();
-    // Write a whole line to a file with one call: with O_APPEND, the lines of two processes then do not mix.
+    // If stderr is a file, write the whole line with one call. Together with O_APPEND, this keeps the lines of two processes from being
+    // interleaved.
     let piece_bytes = if into_file { bytes.len().max(1) } else { PIPE_BYTES };
     for (number, piece) in bytes.chunks(piece_bytes).enumerate() {
         let takes_more = syscall::poll([Some((stderr.as_fd(), Ready::Write))], Duration::ZERO).is_ok_and(|[ready]| ready);
@@ -166,7 +167,7 @@ fn is_file() -> bool {
     io::stderr().as_fd().try_clone_to_owned().and_then(|fd| File::from(fd).metadata()).is_ok_and(|metadata| metadata.is_file())
 }
 
-/// Appends one line in the format that the top of this file shows.
+/// Appends one line in the format shown at the top of this file.
 fn line(out: &mut String, wall_ms: u64, level: Level, target: &str, text: &str, colour: bool) {
     let (on, off) = match level {
         Level::Error if colour => ("\x1b[31m", "\x1b[0m"),
@@ -188,7 +189,7 @@ fn line(out: &mut String, wall_ms: u64, level: Level, target: &str, text: &str, 
     out.push('\n');
 }
 
-/// Milliseconds since 1970 as RFC 3339 in UTC.
+/// A time in milliseconds since 1970, displayed in RFC 3339 format in UTC.
 struct Stamp(u64);
 
 impl std::fmt::Display for Stamp {
@@ -235,8 +236,8 @@ impl Flow {
     }
 }
 
-/// If stderr is a file that grew too large, keeps only its newest part. This needs O_APPEND: without it, the next write
-/// would go to the old offset and leave a hole before it.
+/// If stderr is a file that grew too large, keeps only its newest part. This works only if the file was opened with O_APPEND. Otherwise the
+/// next write would go to the old offset and leave a hole in the file.
 fn shorten_log() -> io::Result<()> {
     let mut log = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let metadata = log.metadata()?;
@@ -299,7 +300,7 @@ mod tests {
         for _ in 0..10 {
             assert_eq!(flow.admit(1), None);
         }
-        assert_eq!(flow.admit(1000), Some(10), "after a second, a line is written again, with the number of dropped lines");
+        assert_eq!(flow.admit(1000), Some(10), "after a second, a line should pass and report the dropped lines");
         assert_eq!(flow.admit(1000), Some(0));
     }
 }

@@ -1,4 +1,4 @@
-//! Upgrades: the running program replaces itself by another version.
+//! Upgrades: the running program replaces itself with another version.
 
 use super::config::ProviderConfig;
 use crate::{
@@ -13,9 +13,9 @@ pub struct Program {
     pub build: Build,
 }
 
-/// The service manager always starts the installed program, but an upgrade may have chosen another program since. In that case, this
-/// function starts the chosen program in this process (execve(2)). The function returns only if the chosen program is already running or
-/// cannot be started.
+/// The service manager always starts the installed program, but a later upgrade may have chosen another program. In that case, this
+/// function replaces the process with the chosen program (execve(2)). It returns only if this process is already running the chosen
+/// program, or if that program cannot be started.
 ///
 /// # Errors
 /// The record of the programs cannot be read or written.
@@ -31,8 +31,8 @@ pub fn become_chosen(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// Called after the node has stopped its work. If an upgrade has chosen another program, this process becomes that program. If the node
-/// must start again, it starts the same program. Otherwise the function returns.
+/// Called after the node has stopped its work. If an upgrade has chosen another program, this function replaces the process with that
+/// program (execve(2)). If the node only has to restart, it re-executes the current program. Otherwise it returns.
 ///
 /// # Errors
 /// A program that has worked before cannot be started, or this program cannot start again.
@@ -51,12 +51,13 @@ pub fn become_next(programs: &ProgramStore) -> io::Result<()> {
     Ok(())
 }
 
-/// The arguments of this process, without those for `--detach`: the process already runs in the background.
+/// The arguments of this process, without `--detach` and `--await-record`, because the process already runs in the background.
 fn arguments() -> impl Iterator<Item = OsString> {
     std::env::args_os().skip(1).filter(|argument| argument != "--detach" && argument != "--await-record")
 }
 
-/// New local instances get a copy of the program that runs here, which may have come with an upgrade.
+/// Changes the configuration of the `local` provider so that new instances get a copy of the running program. After an upgrade, the running
+/// program may differ from the configured one.
 pub fn with_own_program(kind: &ProviderConfig, programs: &ProgramStore) -> ProviderConfig {
     match (kind, programs.running()) {
         (ProviderConfig::Local { root, .. }, Some(binary)) => ProviderConfig::Local { root: root.clone(), binary },

@@ -1,7 +1,7 @@
-//! The memory limits of this process, and how much of them is in use, from its control groups (v2).
+//! Reads memory limits and current memory usage from the control groups (cgroup v2) of this process.
 //!
-//! Kernel, Documentation/admin-guide/cgroup-v2.rst, "Memory": the `memory.max` of every group up to the root applies and may
-//! change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
+//! See the section "Memory" in the kernel's Documentation/admin-guide/cgroup-v2.rst. Every group up to the root imposes its own
+//! `memory.max`, which may change at any time. `memory.current` includes the page cache, which the kernel frees before it kills a process.
 
 use super::runner::cgroup;
 use std::{
@@ -9,7 +9,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The control groups that contain this process. It shares their limits with other processes.
+/// The control groups that contain this process. Other processes in these groups count against the same limits.
 #[derive(Clone, Debug)]
 pub struct Caps(Vec<PathBuf>);
 
@@ -21,7 +21,8 @@ impl Caps {
         (!groups.is_empty()).then_some(Caps(groups))
     }
 
-    /// For the group closest to its limit: the bytes in use that the kernel cannot reclaim, and the limit. `None`: there is no limit.
+    /// Finds the group that is closest to its limit. Returns the group's usage and its limit, in bytes. The usage excludes memory that the
+    /// kernel can reclaim. Returns `None` if no group has a limit.
     pub fn nearest(&self) -> Option<(u64, u64)> {
         let usage = |group: &PathBuf| {
             let max = number(group, "memory.max")?;
@@ -33,7 +34,7 @@ impl Caps {
     }
 }
 
-/// Reads a number from a group's file. `None` for `max`, which means no limit.
+/// Reads a number from a group's file. Returns `None` if the file contains `max`, which means no limit.
 fn number(group: &Path, file: &str) -> Option<u64> {
     fs::read_to_string(group.join(file)).ok()?.trim().parse().ok()
 }

@@ -1,7 +1,7 @@
 //! Posts notices about problems to an address outside the cluster.
 //!
-//! One JSON object serves several receivers. Slack, Mattermost and others read `text`, and Discord reads `content`. Programs read the other
-//! fields. `docs/json.md` describes all of them.
+//! The same JSON object works for several kinds of webhook receiver. Slack, Mattermost and others read `text`, and Discord reads `content`.
+//! Programs read the other fields. `docs/json.md` describes all of them.
 
 use super::helpers;
 use crate::model::notice::{Notice, Problem, shown};
@@ -9,17 +9,17 @@ use serde_json::{Value, json};
 use std::time::Duration;
 
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
-/// Discord accepts 2000 characters.
+/// Discord accepts at most 2000 characters per message.
 const TEXT_CHARS_MAX: usize = 1900;
 
 /// # Errors
-/// The receiver cannot be reached, or does not accept the notice. The text does not contain the secret parts of the URL.
+/// The receiver cannot be reached, or does not accept the notice. The error message omits the secret parts of the URL.
 pub async fn post(notice: Notice) -> Result<(), String> {
     helpers::unblock(move || send(&notice.url, &body(&notice))).await
 }
 
 fn send(url: &str, body: &Value) -> Result<(), String> {
-    // A redirect would turn the POST into a GET, which sends nothing.
+    // Follow no redirects, because a redirect would turn the POST into a GET without the notice.
     let config = ureq::Agent::config_builder().timeout_global(Some(ANSWER_WITHIN)).max_redirects(0).http_status_as_error(false);
     let request = config.user_agent("disco").build().new_agent().post(url).content_type("application/json");
     let answer = request.send(body.to_string()).map_err(|error| error.to_string().replace(url, &shown(url)))?;

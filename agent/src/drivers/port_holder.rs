@@ -1,4 +1,4 @@
-//! Names the program that is using a port, so that a person knows what to stop.
+//! Names the program that is using a port, so that the user knows what to stop.
 
 use std::{
     fs,
@@ -6,7 +6,7 @@ use std::{
     path::Path,
 };
 
-/// Adds the program to the error of bind(2), if the port is in use.
+/// If bind(2) failed because the port is in use, returns an error that names the program using it.
 pub fn explain(error: io::Error, port: u16) -> io::Error {
     match error.kind() {
         ErrorKind::AddrInUse => {
@@ -17,8 +17,8 @@ pub fn explain(error: io::Error, port: u16) -> io::Error {
     }
 }
 
-/// Describes the program that listens on the port, for example `nginx (process 12)`. `None`: only a user with more rights can see the
-/// program.
+/// Describes the program that listens on the port, for example `nginx (process 12)`. Returns `None` if the program cannot be found, usually
+/// because it belongs to another Unix user.
 fn holder(port: u16) -> Option<String> {
     let tables = ["/proc/net/tcp", "/proc/net/tcp6"].map(|path| fs::read_to_string(path).unwrap_or_default());
     let sockets: Vec<String> = tables.iter().flat_map(|table| table.lines()).filter_map(|line| listening(line, port)).collect();
@@ -32,7 +32,7 @@ fn holder(port: u16) -> Option<String> {
     Some(format!("{} (process {pid})", name.trim()))
 }
 
-/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the name that links in /proc/PID/fd use for the socket, for
+/// Parses a line of /proc/net/tcp. If its socket listens on this port, returns the socket's name as it appears in /proc/PID/fd, for
 /// example `socket:[1234]`.
 fn listening(line: &str, port: u16) -> Option<String> {
     const LISTEN: &str = "0A";

@@ -1,7 +1,7 @@
-//! Identifies a process by a record in a file, even if it is not our child. Also replaces files atomically.
+//! Identifies a process, even one that is not our child, by a record in a file. Also replaces files atomically.
 //!
-//! A pid alone does not identify a process for long, because the kernel reuses it. Together with the process's start time
-//! and the id of the boot, it is unique for ever.
+//! A pid alone does not identify a process for long, because the kernel reuses it. The combination of the pid, the process's start time and
+//! the boot id is never reused.
 
 use super::syscall::{self, ProcessHandle, SIGKILL, SIGTERM};
 use std::{
@@ -79,7 +79,7 @@ impl ProcessRecord {
         Ok(self.hold()?.is_some())
     }
 
-    /// Whether this is a child of the current process. A child that has ended counts until it is reaped.
+    /// Whether this is a child of the current process. This is also true for a child that has exited but has not been reaped yet.
     pub fn is_child(&self) -> bool {
         let is_ours = parent_of(self.pid) == Some(std::process::id()) && stat_field(self.pid, 19) == Some(self.started);
         is_ours && boot().is_ok_and(|boot| boot == self.boot)
@@ -96,7 +96,7 @@ impl ProcessRecord {
     /// Sends SIGTERM, waits up to `timeout`, then sends SIGKILL. After `Ok`, the process has ended.
     ///
     /// # Errors
-    /// This process may not signal it, or it still runs after SIGKILL.
+    /// We lack the permission to signal the process, or it still runs after SIGKILL.
     pub fn end(&self, timeout: Duration) -> io::Result<Ended> {
         let Some(process) = self.hold()? else { return Ok(Ended::WasGone) };
         if !process.signal(SIGTERM)? || process.wait(timeout)? {
@@ -113,7 +113,7 @@ impl ProcessRecord {
     /// Sends SIGTERM and does not wait.
     ///
     /// # Errors
-    /// This process may not signal it.
+    /// We lack the permission to signal the process.
     pub fn ask_to_end(&self) -> io::Result<()> {
         self.hold()?.map_or(Ok(()), |process| process.signal(SIGTERM).map(|_| ()))
     }
@@ -128,15 +128,15 @@ pub fn all() -> io::Result<impl Iterator<Item = (u32, u64)>> {
     Ok(pids.filter_map(|pid| Some((pid, syscall::process_started(pid)?))))
 }
 
-/// Replaces this process by another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
-/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed. This process can
-/// then continue.
+/// Replaces this process with another program (execve(2)). The kernel ends the program after `within_s` seconds, unless the program calls
+/// `syscall::end_after(0)` first. If `within_s` is 0, there is no limit. Returns only if the program cannot be executed, in which case this
+/// process can continue.
 pub fn execute(command: &mut Command, within_s: u32) -> io::Error {
     // Call this even if `within_s` is 0. It then cancels any earlier alarm, which would otherwise end a working program.
     syscall::end_after(within_s);
     let error = command.exec();
     syscall::end_after(0);
-    // Ignore SIGPIPE again. std has reset the signal to its default action, which the other program would have expected.
+    // Ignore SIGPIPE again. Before the failed execve(2), `Command::exec` reset this signal to its default action for the new program.
     syscall::ignore_broken_pipes();
     error
 }
@@ -164,16 +164,16 @@ pub fn session_of(pid: u32) -> Option<u32> {
     stat_field(pid, 3)
 }
 
-/// A field of proc_pid_stat(5), counted from the one after the program's name.
+/// Reads a field of proc_pid_stat(5). Field 0 is the first field after the program's name.
 fn stat_field<T: FromStr>(pid: u32, field: usize) -> Option<T> {
     let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     stat.get(stat.rfind(')')? + 2..)?.split(' ').nth(field)?.parse().ok()
 }
 
-/// Kills all processes of a session. Does not kill `leader` itself. `leader` must be this process or a child that is not reaped yet;
-/// otherwise its id could belong to another session. Also does not kill processes that have started their own session.
+/// Kills all processes of a session except `leader` itself. Processes that have started their own session are not affected. `leader` must
+/// be this process or a child that is not reaped yet; otherwise its id could belong to another session.
 pub fn end_session(leader: u32) {
-    // A process may fork while we search.
+    // Repeat the search, because a process may fork while we search.
     for _ in 0..SEARCHES_MAX {
         let Ok(running) = all() else { return };
         let left: Vec<(u32, u64)> = running.filter(|(pid, _)| *pid != leader && session_of(*pid) == Some(leader)).collect();
@@ -181,7 +181,7 @@ pub fn end_session(leader: u32) {
             return;
         }
         for (pid, started) in left {
-            // A process that ends right now needs no signal.
+            // A process that has just exited needs no signal.
             if let Ok(Some(process)) = ProcessHandle::open(pid, started) {
                 let _ = process.signal(SIGKILL);
             }
@@ -189,7 +189,7 @@ pub fn end_session(leader: u32) {
     }
 }
 
-/// An id that is different after each start of the machine.
+/// An id that changes each time the machine boots.
 ///
 /// # Errors
 /// /proc cannot be read.
@@ -224,14 +224,14 @@ pub fn replace(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
 /// different temporary paths.
 ///
 /// # Errors
-/// As `replace`. The unfinished file may be left.
+/// As `replace`. The unfinished file may be left behind.
 pub fn replace_through(unfinished: &Path, path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> {
     write_new(unfinished, bytes, mode)?.sync_all()?;
     fs::rename(unfinished, path)
 }
 
-/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file, but after a power cut both
-/// may be lost. Use it for data that may be lost, on threads that must not block.
+/// Like `replace`, but does not wait for the disk: a reader sees either the old or the new file, but after a power cut both versions may be
+/// lost. Use this function on threads that must not block, and only for data whose loss is acceptable.
 ///
 /// # Errors
 /// The file cannot be written or renamed.
@@ -241,7 +241,8 @@ pub fn replace_unsynced(path: &Path, bytes: &[u8], mode: u32) -> io::Result<()> 
     fs::rename(&unfinished, path)
 }
 
-/// Waits until the name of a new file is on the disk too. Without it, the file may be missing after a power cut.
+/// Syncs the folder that contains `path`, so that the file's directory entry is on the disk. Without this call, the file may be missing
+/// after a power cut.
 ///
 /// # Errors
 /// As open(2) and fsync(2).

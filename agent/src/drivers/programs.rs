@@ -1,9 +1,10 @@
-//! The programs that upgrades bring to this node, and the choice of the program to run.
+//! Stores the `discod` binaries ("programs") that upgrades send to this node, and chooses which program runs.
 //!
-//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::program`). The
-//! machine's service manager always starts the installed program, which then becomes the chosen one by execve(2): the process
-//! keeps its pid, and its tasks continue. If a program on trial is not confirmed within the trial time, an alarm ends the
-//! process. The kernel keeps the alarm over execve(2), so it also ends a program that hangs at its first instruction.
+//! In the data dir, `programs/SHA256/discod` is a program, and `programs/record` says which one runs (`model::program`). The machine's
+//! service manager always starts the originally installed program. That program then replaces itself with the chosen program through
+//! execve(2), so the process keeps its pid and the tasks keep running. A new program first runs on trial. If the upgrade does not confirm
+//! it within the trial time, an alarm signal kills the process, and the node returns to the previous program. The kernel keeps the alarm
+//! across execve(2), so the alarm also kills a program that hangs at its first instruction.
 
 use super::{
     artifacts::{Artifacts, Digest, Hasher},
@@ -30,14 +31,14 @@ use std::{
     time::SystemTime,
 };
 
-/// The file name of every program: scripts and people look for this name.
+/// The file name of every program: scripts and administrators look for this name.
 const NAME: &str = "discod";
-/// The beginning of a program's name while it is being written.
+/// The prefix of a program's file name while the file is being written.
 const UNFINISHED: &str = ".new-";
 const RECORD_BYTES_MAX: u64 = 64 * 1024;
 /// How many programs stay on disk. The oldest ones are deleted first, except those that the node may still have to start.
 const PROGRAMS_KEPT: usize = 8;
-/// Bytes that must stay free on the disk after a program was received, because the node itself has to write.
+/// This many bytes must still be free after a program has been received, because the node needs disk space for its own data.
 const DISK_RESERVE: u64 = 32 * 1024 * 1024;
 
 /// The programs in `programs/`. Clones share their state.
@@ -52,7 +53,7 @@ struct Shared {
     /// Whether the running program must restart after it has stopped its work.
     starts_again: AtomicBool,
     commands_known: u32,
-    /// Counts the files that were written, so that each unfinished file has its own name.
+    /// Counts the files written so far, so that each unfinished file has its own name.
     writes: AtomicU32,
 }
 
@@ -136,14 +137,14 @@ impl ProgramStore {
         self.lock().clone()
     }
 
-    /// The trial of the running program, if it is not confirmed yet.
+    /// Returns the trial of the running program, or `None` if the program is not on trial.
     pub fn trial(&self) -> Option<Trial> {
         let trial = self.lock().trial.clone().filter(|trial| trial.begun)?;
         self.own().is_ok_and(|own| own.as_str() == trial.program).then_some(trial)
     }
 
-    /// Called when a program has just started. If it is the installed one, returns the program to run instead. `None`: continue with the
-    /// running program.
+    /// Called at startup. If the running program is the installed program but another program is chosen, returns that other program.
+    /// Returns `None` if the running program should continue.
     ///
     /// # Errors
     /// The running program cannot be read, or the record cannot be written.
@@ -163,8 +164,9 @@ impl ProgramStore {
         Ok(Some(start).filter(|start| start.program != own.as_str()))
     }
 
-    /// Must be called when this process is asked to end. After that, no other program starts in this process. This also cancels a trial
-    /// that has not begun: at the next start, the person who asked for the trial may no longer be there to confirm it.
+    /// Must be called when this process is asked to end. After the call, no other program starts in this process. The call also cancels a
+    /// trial that has not begun yet. Otherwise the trial would begin at the next start, when the administrator who requested it may no
+    /// longer be available to confirm it.
     pub fn stay(&self) {
         self.0.restarts.store(false, Ordering::Relaxed);
         self.0.starts_again.store(false, Ordering::Relaxed);
@@ -177,7 +179,7 @@ impl ProgramStore {
         }
     }
 
-    /// Requests that the running program restart, with the same process id, after it has stopped its work.
+    /// Requests a restart of the running program once it has stopped its work. The process keeps its id.
     pub fn start_again(&self) {
         self.0.starts_again.store(true, Ordering::Relaxed);
     }
@@ -194,7 +196,8 @@ impl ProgramStore {
         self.change(Programs::next_start).inspect_err(|error| log::error!("cannot start another program: {error}")).ok()
     }
 
-    /// Replaces this process by another program. Returns only if that fails; a trial is then over.
+    /// Replaces this process with another program. Returns only if that fails. If the program was on trial, the trial is then recorded as
+    /// failed.
     pub fn start(&self, start: &Start, arguments: impl IntoIterator<Item = impl AsRef<OsStr>>) -> Error {
         let path = self.path(&start.program);
         log::info!("starting program {}{}", short(&start.program), if start.within_s.is_some() { ", on trial" } else { "" });
@@ -213,14 +216,15 @@ impl ProgramStore {
         error
     }
 
-    /// Chooses a program to try at the next start of this node. First runs it once to check it, which takes a moment.
+    /// Chooses a program to try the next time this node starts. The program is first run once as a check, which takes a moment.
     ///
     /// # Errors
     /// `NotFound`: this node does not have the program. `InvalidInput`: it does not run on this machine, or cannot read the
     /// log. Other errors: a file cannot be read or written.
     pub fn try_next(&self, wanted: &Digest, within_s: u32, commands_needed: u32, returns: bool) -> io::Result<()> {
         if std::process::id() == 1 {
-            // signal(7), pid_namespaces(7): only a signal with a handler reaches the first process.
+            // Process 1 receives only signals for which it has a handler (signal(7), pid_namespaces(7)), so the trial's alarm could not
+            // kill it.
             let why = "discod is process 1 of a container, so the kernel could not end a program that hangs: replace the container's image";
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
@@ -231,7 +235,7 @@ impl ProgramStore {
         }
         let about = check(&self.path(wanted.as_str()))?;
         if about.commands_known < commands_needed {
-            let why = format!("{} cannot read this cluster's log any more: the upgrade from it was finished", about.version);
+            let why = format!("{} cannot read this cluster's log any more: the upgrade from that version is finished", about.version);
             return Err(Error::new(ErrorKind::InvalidInput, why));
         }
         let is_installed = self.running().is_none();
@@ -245,7 +249,7 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Ends the trial successfully: the running program works.
+    /// Confirms that the running program works, which ends its trial.
     ///
     /// # Errors
     /// The record cannot be written. The trial then continues.
@@ -255,7 +259,7 @@ impl ProgramStore {
         Ok(())
     }
 
-    /// Gives up the running program: the previous one starts when this process has stopped its work.
+    /// Marks the trial of the running program as failed. The previous program starts when this process has stopped its work.
     ///
     /// # Errors
     /// The record cannot be written.
@@ -281,12 +285,12 @@ impl ProgramStore {
         Digest::of_file(&self.path(program)).is_ok_and(|found| found.as_str() == program)
     }
 
-    /// Receives a program of `length` bytes. It gets its final name only if it is complete. The caller must receive only one program at a
-    /// time.
+    /// Receives a program of `length` bytes. The file gets its final name only if it is complete. The caller must not receive several
+    /// programs at the same time.
     ///
     /// # Errors
-    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little would stay free. Other errors: a file
-    /// cannot be written.
+    /// `InvalidData`: the received data is not the announced program. `StorageFull`: too little disk space would remain. Other errors: a
+    /// file cannot be written.
     pub fn take(&self, wanted: &Digest, length: u64, pieces: &Receiver<Vec<u8>>) -> io::Result<()> {
         let (unfinished, mut file) = self.unfinished(length)?;
         let mut hasher = Hasher::default();
@@ -300,7 +304,8 @@ impl ProgramStore {
         self.finish(file, &unfinished, wanted)
     }
 
-    /// Keeps a copy of the running program: if the next one fails, this one must still exist, even if the installed file has changed.
+    /// Stores a copy of the running program, so that the node can return to it if the next program fails. The installed file is not enough,
+    /// because it may have changed by then.
     fn keep_own(&self, own: &Digest) -> io::Result<()> {
         if self.has(own) {
             return Ok(());
@@ -360,7 +365,7 @@ impl ProgramStore {
         let mut record = self.lock();
         let mut changed = record.clone();
         let done = act(&mut changed);
-        // Write nothing if nothing has changed: a node must be able to start although its disk is full.
+        // Write nothing if nothing has changed: a node must be able to start even if its disk is full.
         if changed == *record {
             return Ok(done);
         }
@@ -377,7 +382,7 @@ impl ProgramStore {
     }
 }
 
-/// A file that is being written. Dropping this value deletes the file, unless it has got its final name.
+/// A file that is being written. Dropping this value deletes the file, unless it has been given its final name.
 struct Unfinished(PathBuf);
 
 impl Drop for Unfinished {
@@ -386,15 +391,15 @@ impl Drop for Unfinished {
     }
 }
 
-/// The first digits of a digest, enough for people.
+/// Shortens a digest for display.
 pub fn short(program: &str) -> &str {
     program.get(..12).unwrap_or(program)
 }
 
-/// Runs `discod --check` of a program. This also shows that the program runs on this machine.
+/// Runs a program with `--check`. This also shows that the program runs on this machine.
 fn check(path: &Path) -> io::Result<About> {
     let output = answer_of(path, &["--check"])?;
-    About::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not say what it is"))
+    About::parse(&output).ok_or_else(|| Error::new(ErrorKind::InvalidInput, "the program does not report its version"))
 }
 
 #[cfg(test)]
@@ -459,7 +464,7 @@ mod tests {
         }
         let record = store.record();
         let tried = record.trial.expect("the program is on trial").program;
-        assert!(store.path(&tried).is_file() && store.has(&own), "the program on trial may start next, and this one may return");
+        assert!(store.path(&tried).is_file() && store.has(&own), "both the program on trial and the running one must be kept");
         assert_eq!(
             fs::read_dir(&store.0.folder).expect("the folder exists").flatten().filter(|e| e.path().is_dir()).count(),
             PROGRAMS_KEPT

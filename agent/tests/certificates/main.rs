@@ -1,4 +1,4 @@
-//! Orders certificates from pebble, which behaves as Let's Encrypt does. Needs `pebble`, `ip` and `unshare`.
+//! Orders certificates from pebble, a test server that behaves like Let's Encrypt. Needs the programs `pebble`, `ip` and `unshare`.
 
 #[path = "../common/mod.rs"]
 mod common;
@@ -28,7 +28,8 @@ use std::{
     thread,
 };
 
-/// A web server that answers challenges as each node of a cluster does: it only knows the thumbprint.
+/// Starts a web server that answers the authority's HTTP challenges. Like a node of a real cluster, the server knows only the thumbprint of
+/// the account's key.
 fn answer_challenges(thumbprint: String) {
     let listener = TcpListener::bind("127.0.0.1:80").expect("port 80 is free in these namespaces");
     thread::spawn(move || {
@@ -61,7 +62,8 @@ fn is_accepted(issuer: &str, chain: &str, name: &str) -> bool {
     verifier.verify_server_cert(&chain[0], &chain[1..], &name, &[], UnixTime::now()).is_ok()
 }
 
-/// Repeats each step, because a leader can die after a step and before the log has the result. Then the next leader repeats the step.
+/// The test runs the steps of each order twice. This simulates a leader that dies after a step, before the result is in the replicated log.
+/// The next leader then repeats the step.
 #[test]
 fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let names: Vec<String> = (0..15).map(|n| format!("n{n}.example.org")).collect();
@@ -71,7 +73,7 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
-        panic!("the key of an account is made without the authority")
+        panic!("creating an account key must not need the authority")
     };
     answer_challenges(thumbprint.clone());
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
@@ -118,13 +120,13 @@ fn fifteen_orders_go_on_although_each_leader_dies_after_one_step() {
             })
         };
         let chain = issued();
-        assert_eq!(issued(), chain, "the next leader gets the same certificate");
+        assert_eq!(issued(), chain, "the next leader must get the same certificate");
         assert!(is_accepted(&issuer, &chain, &order.0) && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
     }
-    assert_eq!(pebble.issued(), names.len(), "no certificate is issued twice");
+    assert_eq!(pebble.issued(), names.len(), "each certificate must be issued only once");
 }
 
-/// Authorities accept only a DNS record as proof for such a name.
+/// For a wildcard name, authorities accept only a DNS record as proof of ownership.
 #[test]
 fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     if !inside("a_name_with_an_asterisk_is_proved_by_a_dns_record", &[]) {
@@ -133,11 +135,11 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     let pebble = Pebble::start(LONG_SECS);
     let issuer = until("pebble answers", BOUND, || pebble.issuer());
     let (_, Certified::AccountMade { key: account, thumbprint }) = acme::carry_out(&CertificateCall::MakeAccount, &no_script) else {
-        panic!("a key needs nobody else")
+        panic!("creating an account key must not need the authority")
     };
     let authority = CertificateAuthority::new(&Pebble::url(), Some(pebble.root.clone()));
     let dns = Some(DnsAccess { provider: DnsProvider::Script, login: None, mark: String::new() });
-    // Takes the place of cluster.js.
+    // The closure `script` stands in for the DNS function that cluster.js would provide.
     let set = RefCell::new(Vec::new());
     let script = |expression: String| {
         let arguments = expression.strip_prefix("cluster.set_text(").and_then(|rest| rest.strip_suffix(')')).expect("it sets a text");
@@ -160,7 +162,7 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
         dns: dns.clone(),
     };
     let Certified::Ordered { url, key, .. } = acme::carry_out(&call, &script).1 else {
-        panic!("an order begins without an answer at the name")
+        panic!("the order must begin even though no server answers at the name")
     };
     let chain = until("the certificate arrives", BOUND, || {
         let step = |key| {
@@ -181,5 +183,5 @@ fn a_name_with_an_asterisk_is_proved_by_a_dns_record() {
     assert!(is_accepted(&issuer, &chain, "www.example.org") && !is_accepted(&issuer, &chain, "example.org"), "{chain}");
     let set = set.into_inner();
     assert_eq!(set.first(), Some(&("_acme-challenge.example.org".to_owned(), 1)));
-    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record is removed when it is not needed any more");
+    assert_eq!(set.last(), Some(&("_acme-challenge.example.org".to_owned(), 0)), "the record must be removed afterwards");
 }

@@ -1,4 +1,4 @@
-//! The five daemons of the chaos test: starts them, injects faults, and checks when the cluster is healthy again.
+//! Starts the five daemons of the chaos test, injects faults, and detects when the cluster is healthy again.
 
 use crate::{
     NODES,
@@ -14,7 +14,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for the cluster to be healthy after the last repair: ten times the duration that docs/figures.md states for an idle machine.
+/// Time limit for the cluster to be healthy after the last repair: ten times what docs/figures.md reports for an idle machine.
 pub const HEALTHY_WITHIN: Duration = Duration::from_secs(100);
 /// Time limit for one request to one node. A healthy node on a quiet machine answers in milliseconds.
 const PATIENCE: Duration = Duration::from_secs(2);
@@ -24,7 +24,7 @@ const FILLER: &str = "filler";
 /// Number of copies of the service `some`. The other service runs on every node.
 const SOME: usize = 3;
 
-/// Declares two services that only sleep. The time they sleep contains our process id, so that the test can find their processes.
+/// Declares two services that only sleep. The argument of `sleep` contains our process id, so that the test can find their processes.
 fn cluster_js(managers: usize) -> String {
     let marker = marker();
     format!(
@@ -63,7 +63,7 @@ pub struct Cluster {
 }
 
 impl Cluster {
-    /// Starts five nodes with this number of managers, and waits until all tasks run.
+    /// Starts five nodes, `managers` of which are managers, and waits until all tasks run.
     pub fn form(ground: Ground, managers: usize) -> Cluster {
         let mut cluster = Cluster { ground, managers, nodes: Vec::new(), stopped: vec![false; NODES], mounted: Vec::new() };
         cluster.add("originate = true\ncluster_name = \"chaos\"\n");
@@ -75,9 +75,8 @@ impl Cluster {
             cluster.add(&format!("token = \"{token}\"\nseeds = [\"{seed}\"]\n"));
         }
         let whole = |status: &v1::Status| status.nodes.iter().filter(|n| n.state == "ready").count() == NODES;
-        cluster.nodes[0].until("every manager that should vote does", |status| {
-            whole(status) && status.voters.len() == managers && status.learners.is_empty()
-        });
+        cluster.nodes[0]
+            .until("all managers vote", |status| whole(status) && status.voters.len() == managers && status.learners.is_empty());
         let files = [("cluster.js".to_owned(), cluster_js(managers))].into();
         cluster.nodes[0].write(v1::write_request::Op::ModulesPut(v1::ModulesPut { files })).expect("the leader answers");
         cluster.nodes[0]
@@ -103,7 +102,7 @@ impl Cluster {
             }
             if began.elapsed() > HEALTHY_WITHIN {
                 return Err(format!(
-                    "{everywhere} of {NODES} and {some} of {SOME} tasks run {HEALTHY_WITHIN:?} after the cluster was healthy"
+                    "{HEALTHY_WITHIN:?} after the cluster became healthy, {everywhere} of {NODES} and {some} of {SOME} tasks are running"
                 ));
             }
             std::thread::park_timeout(Duration::from_millis(20));
@@ -132,7 +131,7 @@ impl Cluster {
         format!("n{}", node + 1)
     }
 
-    /// The node's control socket. This socket works during a network partition too, because it does not use the network.
+    /// The path of the node's control socket. This socket works during a network partition too, because it does not use the network.
     pub fn door(&self, node: usize) -> PathBuf {
         self.nodes[node].data().join("control.sock")
     }
@@ -164,7 +163,7 @@ impl Cluster {
     /// Sends SIGTERM and waits until the process has ended.
     pub fn ask_to_end(&mut self, node: usize) {
         let status = self.nodes[node].stop();
-        assert!(status.success(), "{} was asked to stop and {status}:\n{}", Cluster::name(node), self.log(node));
+        assert!(status.success(), "{} did not stop cleanly ({status}):\n{}", Cluster::name(node), self.log(node));
     }
 
     pub fn is_running(&mut self, node: usize) -> bool {
@@ -210,7 +209,7 @@ impl Cluster {
         }
     }
 
-    /// Repairs all faults. The time until the cluster is healthy counts from the end of this call.
+    /// Repairs all faults. The time that the cluster takes to become healthy is measured from the end of this call.
     pub fn heal(&mut self) {
         self.ground.cut(&Cuts::new());
         for node in self.ground.relayed() {
@@ -246,7 +245,7 @@ impl Cluster {
     fn is_well(&self, node: usize) -> Result<(), String> {
         let status = match wire::status(&self.door(node), PATIENCE) {
             Ok(status) => status,
-            // This refusal shows that the worker runs and knows the leader. The managers report whether it is ready.
+            // This refusal shows that the worker runs and knows the leader. Whether the worker is ready is checked in the managers' status.
             Err(refused) if self.managers < NODES && refused.message().contains("this node is a worker; ask the leader") => return Ok(()),
             Err(refused) => return Err(refused.to_string()),
         };
@@ -261,10 +260,11 @@ impl Cluster {
         Ok(())
     }
 
-    /// Waits until all managers have applied the same entries, and compares their states. No client may write meanwhile.
+    /// Waits until all managers have applied the same entries, and compares their states. The caller must ensure that no client writes
+    /// during the call.
     ///
     /// # Errors
-    /// Two managers have different states at one index, or they reach no common index within [`HEALTHY_WITHIN`].
+    /// Two managers have different states at the same index, or the managers do not all reach the same index within [`HEALTHY_WITHIN`].
     pub fn agree(&self) -> Result<(), String> {
         let began = Instant::now();
         loop {
@@ -275,7 +275,7 @@ impl Cluster {
             let at = |m: &v1::Member| (m.applied, m.digest);
             for (this, that) in members.iter().zip(members.iter().skip(1)) {
                 if this.applied == that.applied && this.digest != that.digest {
-                    return Err(format!("two states at index {}: {members:?}", this.applied));
+                    return Err(format!("the managers' states differ at index {}: {members:?}", this.applied));
                 }
             }
             if members.len() == self.managers && members.iter().all(|member| at(member) == at(&members[0])) {

@@ -1,9 +1,9 @@
 //! The network and the disks of the chaos test: each node has its own network namespace, if the machine allows that.
 //!
-//! The test starts itself again inside new network, mount and process namespaces. When the first process in these namespaces ends, the
+//! The test re-executes itself inside new network, mount and process namespaces. When the first process in these namespaces ends, the
 //! kernel ends all other processes there and removes the mounts, so nothing remains on the machine. Inside, a bridge connects the nodes. A
 //! cut link is a filter rule that drops packets without an answer, as if a cable were pulled. Without namespaces the nodes use loopback
-//! addresses. The test then prints that it leaves out the faults that need namespaces.
+//! addresses. The test then skips the faults that need namespaces, and says so.
 
 use crate::{NODES, common::relay::Relay};
 use std::{
@@ -14,19 +14,19 @@ use std::{
 };
 
 const INSIDE: &str = "DISCO_CHAOS_INSIDE";
-/// The nodes from this number on are behind a relay: other nodes connect to the relay, which can delay the data.
+/// Nodes with this index or a higher one are behind a relay: other nodes connect to the relay, which can delay the data.
 const RELAYED_FROM: usize = NODES - 2;
 /// Mount options for a node's small disk. The disk has just enough space for two copies of the store, which compaction needs.
 const SMALL_DISK: &str = "size=16m,mode=700";
 
-/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside, or if the machine
-/// allows no namespaces.
+/// Runs this program again inside namespaces and returns its exit code. `None` if this process is already inside them, or if the machine
+/// does not allow namespaces.
 pub fn enter() -> Option<ExitCode> {
     if std::env::var_os(INSIDE).is_some() {
         return None;
     }
     let flags = flags();
-    // Try everything that the test will need.
+    // First check that every feature that the test needs works on this machine.
     let probe =
         "ip link add one type veth peer name two && iptables -t mangle -S && iptables -S && mount -t tmpfs none /run && ip netns add n";
     match unshared(&flags).args(["sh", "-ec", probe]).stdout(Stdio::null()).output() {
@@ -43,7 +43,7 @@ pub fn enter() -> Option<ExitCode> {
         Ok(status) if status.success() => ExitCode::SUCCESS,
         Ok(status) => ExitCode::from(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(1)),
         Err(error) => {
-            eprintln!("error: unshare worked a moment ago and does not now: {error}");
+            eprintln!("error: unshare failed, although it worked a moment ago: {error}");
             ExitCode::from(2)
         }
     })
@@ -51,10 +51,10 @@ pub fn enter() -> Option<ExitCode> {
 
 fn say_loopback(why: &str) -> Option<ExitCode> {
     if std::env::var_os("DISCO_CHAOS_NAMESPACES").is_some() {
-        eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine cannot have: {why}");
+        eprintln!("error: DISCO_CHAOS_NAMESPACES asks for partitions and full disks, which this machine does not support: {why}");
         return Some(ExitCode::FAILURE);
     }
-    println!("this machine allows no namespaces, so there are no partitions and no full disks ({why})");
+    println!("this machine allows no namespaces, so the test skips partitions and full disks ({why})");
     None
 }
 
@@ -78,7 +78,7 @@ pub type Cuts = BTreeSet<(usize, usize)>;
 
 pub struct Ground {
     namespaces: bool,
-    /// The first three numbers of every address.
+    /// The first three octets of every node's IP address.
     net: String,
     relays: Vec<Relay>,
 }
@@ -114,7 +114,7 @@ impl Ground {
         self.namespaces.then(|| Path::new("/run/netns").join(name(node)))
     }
 
-    /// Nodes behind a relay, which can delay their data.
+    /// The nodes that are behind a relay. Only their traffic can be delayed.
     pub fn relayed(&self) -> std::ops::Range<usize> {
         RELAYED_FROM..NODES
     }
@@ -166,7 +166,8 @@ fn node_ip(address: &str) -> String {
     address.split(':').next().expect("split() returns at least one item").to_owned()
 }
 
-/// A loopback network for this process. The local provider's instances use 127.64 and above, other tests 127.2 to 127.63.
+/// Chooses a loopback subnet for this process. Its addresses begin with 127.1, because other tests use 127.2 to 127.63, and the local
+/// provider's instances use 127.64 and above.
 fn loopback_net() -> String {
     let pid = std::process::id();
     format!("127.1.{}", pid % 256)
@@ -174,7 +175,7 @@ fn loopback_net() -> String {
 
 fn build(net: &str) {
     let mut lines = vec![
-        // `ip netns` keeps its list below /run. A separate mount of /run keeps the test's list apart from the machine's list.
+        // `ip netns` stores its list of namespaces below /run. Mount a private /run, so that the test does not change the machine's list.
         "mount -t tmpfs -o mode=755 none /run".to_owned(),
         "ip link set lo up".to_owned(),
         "ip link add hub type bridge".to_owned(),

@@ -1,4 +1,5 @@
-//! Plays: each injects one fault and checks exactly how the cluster reacts while the fault lasts.
+//! A play is a fixed scenario of the chaos test. Each play injects one fault and checks exactly how the cluster reacts while the fault
+//! lasts.
 
 use crate::{
     NODES,
@@ -11,10 +12,10 @@ use crate::{
 };
 use std::time::{Duration, Instant};
 
-/// Longest time without an acknowledged write while a majority exists. This limit and the next one are ten times the duration on an idle
-/// machine.
+/// While a majority exists, the pause between two acknowledged writes must not exceed this limit. This limit and `LOST_WITHIN` are ten
+/// times what an idle machine needs.
 const PAUSE_MAX: Duration = Duration::from_secs(40);
-/// Time limit until the cluster reports a silent node as lost.
+/// Time limit for the cluster to report a silent node as lost.
 const LOST_WITHIN: Duration = Duration::from_secs(70);
 const PATIENCE: Duration = Duration::from_secs(2);
 /// Maximum number of attempts for a play in which the leader must not change. On a very busy machine, the leader can change without any
@@ -27,7 +28,8 @@ struct Stage<'a> {
     leader: usize,
 }
 
-/// The play's name, whether it needs namespaces, and its function. The function returns an error if something else changed too.
+/// The play's name, whether it needs namespaces, and its function. The function returns an error if it sees an unexpected change, such as a
+/// new leader. The play is then tried again.
 type Play = (&'static str, bool, fn(&mut Stage) -> Result<(), String>);
 
 const PLAYS: &[Play] = &[
@@ -44,7 +46,8 @@ const PLAYS: &[Play] = &[
 
 /// Runs all plays, or only those whose name contains `words`.
 ///
-/// # Errors The first play that fails. Some checks panic instead.
+/// # Errors
+/// Describes the first play that fails. Some checks panic instead of returning an error.
 pub fn run(cluster: &mut Cluster, writers: &Writers, words: Option<&str>) -> Result<(), String> {
     for (sentence, needs_namespaces, play) in PLAYS {
         if words.is_some_and(|words| !sentence.contains(words)) || (*needs_namespaces && !cluster.ground.has_namespaces()) {
@@ -59,7 +62,7 @@ pub fn run(cluster: &mut Cluster, writers: &Writers, words: Option<&str>) -> Res
             let seen = look(cluster, writers).map_err(|why| format!("{sentence}: {why}"))?;
             match played {
                 Ok(()) => break seen,
-                Err(why) if attempt == ATTEMPTS => return Err(format!("{sentence}: {why}, {ATTEMPTS} times")),
+                Err(why) if attempt == ATTEMPTS => return Err(format!("{sentence}: {why} (failed {ATTEMPTS} times)")),
                 Err(why) => println!("{sentence}: {why}; trying again"),
             }
             attempt += 1;
@@ -84,7 +87,7 @@ impl Stage<'_> {
         (0..NODES).filter(|other| *other != node).collect()
     }
 
-    /// Waits until a majority has another leader and clients can write again. Returns the new leader.
+    /// Waits until a majority has elected a new leader and clients can write again. Returns the new leader.
     fn until_succeeded(&self) -> usize {
         let began = Instant::now();
         let others = self.others(self.leader);
@@ -148,7 +151,7 @@ fn a_slow_link(stage: &mut Stage) -> Result<(), String> {
         stage.writers.until_acknowledged(PAUSE_MAX);
     }
     if stage.cluster.leader() != stage.leader {
-        return Err("another node leads".to_owned());
+        return Err("the leader has changed".to_owned());
     }
     let state = until("an answer", HEALTHY_WITHIN, || stage.state_of(slow, stage.leader));
     if state == "ready" { Ok(()) } else { Err(format!("the slow node is {state}")) }
@@ -163,7 +166,7 @@ fn a_leader_cut_off(stage: &mut Stage) -> Result<(), String> {
     let set = proto::v1::write_request::Op::KvSet(proto::v1::KvSet { key: key.into(), value: b"new".to_vec() });
     stage.cluster.write(successor, set);
     let answer = wire::value(&stage.cluster.door(old), key, Duration::from_secs(12));
-    assert!(answer.is_err(), "the node that was cut off answered {answer:?}");
+    assert!(answer.is_err(), "the isolated node must not answer, but it returned {answer:?}");
     let names_the_missing = || {
         let stale = wire::status_stale(&stage.cluster.door(old), PATIENCE).ok()?;
         (stale.leader.is_none() && stale.problems.iter().any(|problem| problem.contains("no majority of the 5 managers"))).then_some(())
@@ -196,7 +199,7 @@ fn a_pair_apart(stage: &mut Stage) -> Result<(), String> {
     outlast(Duration::from_secs(6));
     // Pre-vote keeps the cut-off follower from starting an election while the others still hear the leader.
     let seen = (stage.cluster.leader_by(leader), term(stage));
-    if seen == (Some(leader), Some(before)) { Ok(()) } else { Err(format!("leader and term are {seen:?}, not {leader} and {before}")) }
+    if seen == (Some(leader), Some(before)) { Ok(()) } else { Err(format!("expected leader {leader}, term {before}; got {seen:?}")) }
 }
 
 fn a_full_disk(stage: &mut Stage) -> Result<(), String> {
@@ -206,7 +209,7 @@ fn a_full_disk(stage: &mut Stage) -> Result<(), String> {
     let log = stage.cluster.log(full);
     assert!(log.contains("No space left"), "the log does not name the reason:\n{log}");
     stage.writers.until_acknowledged(PAUSE_MAX);
-    // The machine's service manager would start the node again. The disk is still full, so the node must stop again.
+    // Start the node again, as the machine's service manager would. The disk is still full, so the node must stop again.
     stage.cluster.start(full);
     until("the node with the full disk to stop again", HEALTHY_WITHIN, || (!stage.cluster.is_running(full)).then_some(()));
     Ok(())

@@ -1,4 +1,4 @@
-//! Faulty and harmful scripts: the user sees the error, the cluster does not change, and the node keeps answering.
+//! Tests faulty and harmful cluster.js scripts: the user sees the error, the cluster does not change, and the node keeps answering.
 
 use crate::{
     common::{BOUND, Daemon, until},
@@ -7,7 +7,8 @@ use crate::{
 use proto::v1;
 use std::time::{Duration, Instant};
 
-/// Long enough for the executor's own limit (10 s of work without a pause), also on a slow machine.
+/// The node stops a script that uses 10 s of CPU time without pausing. This timeout is long enough for that to happen even on a slow
+/// machine.
 const PATIENCE: Duration = Duration::from_secs(300);
 
 fn until_error(node: &Daemon, words: &str) -> v1::Status {
@@ -84,7 +85,7 @@ fn a_script_over_its_limits_is_stopped_and_reported_while_the_node_answers() {
             if status.script_error.contains(words) {
                 break;
             }
-            assert!(Instant::now() < deadline, "not in time: {words}; last: {}", status.script_error);
+            assert!(Instant::now() < deadline, "timed out waiting for: {words}; last error: {}", status.script_error);
             std::thread::park_timeout(Duration::from_millis(50));
         }
         println!("the slowest answer took {slowest:?}: {rest}");
@@ -108,25 +109,27 @@ fn too_much_output_and_too_many_writes_are_limited() {
     load(&node, &source);
     node.until_it_says("256 others still wait for their result");
     node.until_it_says("log lines were dropped: too many at once");
-    // The executor forwards at most 200 lines a second. The node logs 20 of them a second, and after a pause a larger burst.
+    // The executor (the process that runs the script) forwards at most 200 lines a second. The node logs 20 of these lines a second,
+    // although it allows a larger burst after a quiet period.
     let shown = || node.log().matches("spam").count();
     let (lines, began) = (shown(), Instant::now());
     until("the script still runs", PATIENCE, || (shown() >= lines + 80).then_some(()));
-    assert!(began.elapsed() > Duration::from_secs(2), "80 lines in {:?}", began.elapsed());
-    assert!(node.set("k", "v").is_ok(), "the script still runs");
+    assert!(began.elapsed() > Duration::from_secs(2), "80 lines were logged in only {:?}", began.elapsed());
+    assert!(node.set("k", "v").is_ok(), "the node must still accept writes");
 }
 
 #[test]
 fn a_crashing_timer_pauses_and_expressions_are_evaluated_meanwhile() {
     let node = leader();
-    // The script has no function to kill its own process. But it can run a program, whose parent process is the executor.
+    // The script has no function to kill its own process. Instead, it starts a shell, and the shell kills its parent: the executor that
+    // runs the script.
     let source = script("every('100ms', async () => { await run('sh', ['-c', 'kill -ABRT $PPID']); await delay(10000); });");
     load(&node, &source);
     until_error(&node, "the script executor ended unexpectedly");
     let crashes = || node.log().matches("ended unexpectedly").count();
     let began = Instant::now();
     until("the executor has crashed four times", PATIENCE, || (crashes() >= 4).then_some(()));
-    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed four times within {:?}", began.elapsed());
+    assert!(began.elapsed() > Duration::from_millis(1_000), "the executor crashed four times in only {:?}", began.elapsed());
     let reply = eval(&node, "6 * 7");
     assert_eq!((reply.value.as_str(), reply.error.as_str()), ("42", ""));
     load(&node, &script("export function configure(cluster) { cluster.key('well').set('yes'); }"));

@@ -8,8 +8,7 @@ use agent::drivers::syscall;
 use proto::v1::{self, project_write::Change, read_reply, read_request, write_request};
 use std::time::Duration;
 
-/// The node stops an endless loop when the loop has used a certain amount of CPU time. This takes longer if other processes use the CPU
-/// too.
+/// How long to wait for the node to stop an endless loop. The node's limit is on CPU time, so reaching it takes longer on a busy machine.
 const PATIENCE: Duration = Duration::from_secs(90);
 
 fn of_project(name: &str, rest: &str) -> String {
@@ -45,7 +44,7 @@ fn a_script_that_loops_delays_no_other_project() {
     push(&node, "well", &of_project("well", &format!("export function configure(cluster) {{ {ticks} }}")));
     push(&node, "loops", &of_project("loops", "every('100ms', () => { for (;;); });"));
     let count = || value(&node, "well", "ticks").and_then(|ticks| ticks.parse::<u32>().ok()).unwrap_or_default();
-    // The node stops the executor after 10 s of CPU time, not after 10 s of real time.
+    // The node stops the executor (the process that runs the script) after 10 s of CPU time, not after 10 s of real time.
     let ran = |pid: &u32| syscall::processor_time(*pid).unwrap_or_default();
     let looping = until("an executor loops", BOUND, || executors(&node).into_iter().find(|pid| ran(pid) > Duration::from_secs(1)));
     let before = count();
@@ -86,7 +85,7 @@ fn a_further_project_needs_no_init_and_sets_no_options_of_the_cluster() {
     let table = [
         (
             of_project("blog", "export const init = () => new Cluster({ name: 'test', managers: 5 });"),
-            "`managers` is an option of the cluster: its first project sets it, project `blog` cannot",
+            "`managers` is a cluster option: only the first project can set it, not project `blog`",
         ),
         (of_project("shop", ""), "cluster.js exports the project `shop`, but it was applied to project `blog`"),
         (script(""), "cluster.js exports no `project`, but it was applied to project `blog`"),

@@ -34,7 +34,7 @@ pub fn load(node: &Daemon, cluster_js: &str) -> v1::Status {
     })
 }
 
-/// Waits until a service has this number of running tasks.
+/// Waits until the service `name` has exactly `tasks` running tasks.
 pub fn until_runs(node: &Daemon, name: &str, tasks: u32) -> v1::Service {
     let has = |status: &v1::Status| status.services.iter().find(|s| s.name == name).filter(|s| s.running == tasks).cloned();
     has(&node.until(&format!("{tasks} of {name} run"), |status| has(status).is_some())).expect("`until` has seen the running tasks")
@@ -62,7 +62,7 @@ pub fn plan(node: &Daemon, cluster_js: &str) -> v1::PlanReply {
     })
 }
 
-/// Process ids of the node's script executors.
+/// Returns the pids of the node's executors, which are the child processes that run scripts.
 pub fn executors(node: &Daemon) -> Vec<u32> {
     let children = fs::read_to_string(format!("/proc/{0}/task/{0}/children", node.pid())).unwrap_or_default();
     let pids = children.split_whitespace().filter_map(|pid| pid.parse().ok());

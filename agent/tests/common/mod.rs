@@ -29,10 +29,10 @@ use std::{
 };
 use tonic::Status;
 
-/// Time limit for one step of a healthy cluster, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step of a healthy cluster. It is long enough even if load makes the machine ten times slower.
 pub const BOUND: Duration = Duration::from_secs(200);
 
-/// A loopback address that no other test uses. Each test process has its own network, and each call returns another host in it.
+/// A loopback address that no other test uses. Each test process has its own /24 subnet, and each call returns another host in that subnet.
 pub fn address() -> String {
     static NEXT: AtomicU32 = AtomicU32::new(1);
     let pid = std::process::id();
@@ -50,19 +50,19 @@ pub fn address() -> String {
 /// Calls `look` until it returns a value.
 ///
 /// # Panics
-/// There is no value within `bound`.
+/// `look` returns no value within `bound`.
 pub fn until<T>(what: &str, bound: Duration, mut look: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + bound;
     loop {
         if let Some(seen) = look() {
             return seen;
         }
-        assert!(Instant::now() < deadline, "not within {bound:?}: {what}");
+        assert!(Instant::now() < deadline, "timed out after {bound:?} waiting for: {what}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
 
-/// Runs a future together with the connections it opens.
+/// Runs a future to completion, on an executor that also drives the connections that the future opens.
 pub fn block_on<T>(work: impl AsyncFnOnce(Spawner) -> T) -> T {
     let executor = Arc::new(smol::Executor::new());
     smol::block_on(executor.run(async {
@@ -123,8 +123,8 @@ impl Daemon {
         Daemon::placed(&address, &address, None, config)
     }
 
-    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at `advertised`. `namespace` is a network
-    /// namespace's file.
+    /// Like [`Daemon::new`], for a daemon that listens at `address` and that other nodes reach at `advertised`. `namespace` is the path of
+    /// the network namespace in which the daemon runs.
     pub fn placed(address: &str, advertised: &str, namespace: Option<PathBuf>, config: &str) -> Daemon {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let config = format!("listen = \"{address}\"\nadvertise = \"{advertised}\"\ndata_dir = \"data\"\n{config}");
@@ -149,14 +149,14 @@ impl Daemon {
 
     /// Starts the daemon. Its output goes to `discod.log`.
     pub fn start(&mut self) {
-        assert!(self.child.is_none(), "the daemon runs already");
+        assert!(self.child.is_none(), "the daemon is already running");
         let log = self.log_file();
         let child =
             self.command().stdout(log.try_clone().expect("the descriptor can be copied")).stderr(log).spawn().expect("discod starts");
         self.child = Some(child);
     }
 
-    /// Takes over a process that detached itself.
+    /// Records the pid of a daemon that has detached itself, so that the test can end it later.
     pub fn adopt(&mut self, pid: u32) {
         self.adopted = Some(ProcessRecord::of(pid).expect("/proc exists").expect("the process runs"));
     }
@@ -307,8 +307,8 @@ impl Daemon {
         (files.certificates().expect("the node has joined").0, files.key().expect("the node has joined"))
     }
 
-    /// A channel to the node's port that shows this certificate, or none. The channel accepts every server, because the tests are about
-    /// what the server accepts.
+    /// Opens a channel to the node's port, with the client certificate `shown` if there is one. The channel accepts every server, because
+    /// the tests are about what the server accepts.
     pub fn channel(&self, spawner: Spawner, shown: Option<&(Vec<u8>, Vec<u8>)>) -> Channel {
         let identity = shown.map(|(certificate, key)| {
             (vec![CertificateDer::from(certificate.clone())], PrivateKeyDer::from(PrivatePkcs8KeyDer::from(key.clone())))
@@ -326,13 +326,13 @@ impl Daemon {
                 Ok(status) => format!("{status:#?}"),
                 Err(status) => status.to_string(),
             };
-            assert!(Instant::now() < deadline, "not within {BOUND:?}: {what}; last seen: {last}\nlog:\n{}", self.log());
+            assert!(Instant::now() < deadline, "timed out after {BOUND:?} waiting for: {what}; last seen: {last}\nlog:\n{}", self.log());
             std::thread::park_timeout(Duration::from_millis(50));
         }
     }
 
-    /// A text with everything that an attack could change: nodes, instances, members, tokens and keys. Leaves out values that change
-    /// without an attack.
+    /// Returns a text dump of everything that an attack could change: nodes, instances, members, tokens and keys. Tests compare the dumps
+    /// from before and after an attack. The dump leaves out values that also change without an attack.
     pub fn picture(&self) -> String {
         use v1::{read_reply::Result as Reply, read_request::Query};
         let status = self.status().expect("the node knows the leader");
@@ -404,7 +404,7 @@ impl Drop for Daemon {
             // Ignore errors, because a second panic would hide the first.
             let _ = process.end(Duration::from_secs(1));
         }
-        // Tasks continue when their daemon ends, so the test must end them.
+        // Tasks keep running after their daemon exits, so the test must end them.
         if let Err(error) = end_recorded(&self.data().join("tasks"), Duration::from_secs(1)) {
             eprintln!("tasks of {} may still run: {error}", self.address);
         }

@@ -1,4 +1,4 @@
-//! Tests that containers are checked from inside: with their own files, variables and network.
+//! Tests that health checks run inside the container, with the container's files, environment variables and network.
 
 use crate::rig::{Ground, Rig, busybox, order, shell};
 use agent::model::{
@@ -6,18 +6,18 @@ use agent::model::{
     task::{TaskCall, TaskEvent, TaskNumber},
 };
 
-/// A check that runs often.
+/// Returns health settings that run `check` every 200 ms.
 fn often(check: Check) -> Option<Health> {
     Some(Health { check: Some(check), every_ms: Some(200), ..Health::default() })
 }
 
-/// The result of the next check that is reported: why it has failed, or `None`.
+/// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
 fn result(rig: &mut Rig) -> Option<String> {
     loop {
         match rig.event().1 {
             TaskEvent::Checked { failure } => return failure,
             TaskEvent::Listening(_) => {}
-            other => panic!("the result of a check was expected, not {other:?}"),
+            other => panic!("expected the result of a check, got {other:?}"),
         }
     }
 }

@@ -1,4 +1,4 @@
-//! Helpers for tests of containers: a runner in a network of its own, images made of busybox, and the messages to the runner.
+//! Helpers for tests of containers: a runner in a network of its own, busybox images, and functions that send messages to the runner.
 
 use crate::common::{BOUND, until};
 use agent::{
@@ -48,10 +48,10 @@ pub const HOST: &str = "127.0.5.1";
 
 pub const CLUSTER: ClusterId = ClusterId(0xc1);
 
-/// A request without an answer after this time counts as refused.
+/// If a request gets no answer within this time, the tests treat it as refused.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(1);
 
-/// A network namespace. It exists as long as this value.
+/// A network namespace. It exists until this value is dropped.
 pub struct Network {
     process: Child,
 }
@@ -67,12 +67,12 @@ impl Network {
         Network { process: child }
     }
 
-    /// The id of a process in this network. `ip` finds the network by this id.
+    /// The pid of a process in this network namespace. `ip` accepts this pid as a name for the namespace.
     pub fn id(&self) -> u32 {
         self.process.id()
     }
 
-    /// Runs a function in this network. The sockets that it makes stay there.
+    /// Runs a function in this network namespace. Sockets that the function creates stay in the namespace after it returns.
     pub fn inside<T: Send>(&self, work: impl FnOnce() -> T + Send) -> T {
         let namespace = File::open(format!("/proc/{}/ns/net", self.process.id())).expect("the process still runs");
         let enter = || move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network)).expect("this process is root");
@@ -108,7 +108,7 @@ impl Network {
         self.command("sh").args(["-c", line]).output().expect("the process runs")
     }
 
-    /// The output of a command that must succeed.
+    /// Runs a command, asserts that it succeeded, and returns its output.
     pub fn text(&self, line: &str) -> String {
         let output = self.run(line);
         assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
@@ -123,7 +123,7 @@ impl Drop for Network {
     }
 }
 
-/// An ordinary user of this machine. It exists as long as this value.
+/// A temporary user account without privileges. The account is deleted when this value is dropped.
 pub struct Person(pub String);
 
 impl Person {
@@ -138,7 +138,7 @@ impl Person {
 
 impl Drop for Person {
     fn drop(&mut self) {
-        // `--force`, because the last process of the user may end a moment later.
+        // Use `--force`, because the user's last process may still be exiting.
         let _ = Command::new("userdel").args(["--force", &self.0]).stderr(Stdio::null()).status();
     }
 }
@@ -148,7 +148,7 @@ pub struct Ground {
     folder: tempfile::TempDir,
     pub network: Arc<Network>,
     pub node: NodeId,
-    /// The user of the runner. `None`: root.
+    /// The user that the runner runs as. `None`: root.
     pub person: Option<Person>,
     pub volumes_device: Option<String>,
 }
@@ -172,12 +172,12 @@ impl Ground {
     /// A node that belongs to an ordinary user.
     pub fn of_person() -> Ground {
         let ground = Ground::on(Arc::new(Network::new()), Some(Person::new()));
-        // The user may not be allowed to enter the folder in which the program was built.
+        // Copy the program, because the user may lack access to the folder in which it was built.
         fs::copy(env!("CARGO_BIN_EXE_discod"), ground.path().join("discod")).expect("the disk works");
         ground
     }
 
-    /// `discod runner`, as the user of this node.
+    /// Builds the command that runs `discod runner` as this node's user.
     fn runner_command(&self) -> Command {
         let mut command = match &self.person {
             None => self.network.command(env!("CARGO_BIN_EXE_discod")),
@@ -220,17 +220,17 @@ impl Ground {
         }
     }
 
-    /// Starts a runner, unless one runs, and connects to it.
+    /// Starts a runner, unless one is already running, and connects to it.
     pub fn connect(&self) -> Rig {
         self.connect_as(HOST)
     }
 
-    /// As `connect`, for a node that others reach at `host`.
+    /// Like `connect`, for a node that others reach at `host`.
     pub fn connect_as(&self, host: &str) -> Rig {
         self.connect_in(CLUSTER, host)
     }
 
-    /// As `connect_as`, for a node of another cluster.
+    /// Like `connect_as`, for a node of another cluster.
     pub fn connect_in(&self, cluster: ClusterId, host: &str) -> Rig {
         if let Some(Person(name)) = self.person.as_ref().filter(|_| !self.tasks().join("runner.lock").exists()) {
             let given = Command::new("chown").arg("--recursive").arg(format!("{name}:")).arg(self.path()).status();
@@ -278,13 +278,13 @@ impl Ground {
         })
     }
 
-    /// Ends all tasks of the node and its runner, as `disco destroy` does.
+    /// Ends the node's runner and all its tasks, as `disco destroy` does.
     pub fn end(&self) {
         let status = self.runner_command().arg("--end").arg(self.tasks()).status().expect("the process runs");
         assert!(status.success() || std::thread::panicking());
     }
 
-    /// Fails if an ended task has left anything except its record and its log.
+    /// Panics if a task that has ended has left behind anything other than its record and its log.
     pub fn assert_clean(&self) {
         let left = || {
             let mut left: Vec<String> = self.network.text("ip -o link; nft list tables").lines().map(str::to_owned).collect();
@@ -296,7 +296,7 @@ impl Ground {
             left
         };
         let mut last = Vec::new();
-        // The kernel removes network namespaces a moment after their last process.
+        // Poll, because the kernel removes a network namespace only a moment after its last process has ended.
         until("the remains of the tasks to be removed", BOUND, || {
             let now = left();
             if now != last && !now.is_empty() {
@@ -314,12 +314,12 @@ impl Drop for Ground {
     }
 }
 
-/// The connection of a daemon to the runner.
+/// A connection to the runner, on which the test acts as the daemon.
 pub struct Rig {
     stream: UnixStream,
     last: u64,
     logs: PathBuf,
-    /// The tasks that the runner knew at the beginning.
+    /// The tasks that the runner reported when this connection was opened.
     pub found: BTreeMap<u64, TaskEvent>,
 }
 
@@ -333,7 +333,7 @@ impl Rig {
     }
 
     pub fn call(&mut self, call: TaskCall, image: Option<&ImageConfig>) {
-        // Other daemons of the same node must not use the same ids.
+        // Mix the pid and this value's address into the call id, so that different connections to the same runner use different ids.
         self.last += 1;
         let id = self.last | u64::from(std::process::id()) << 32 | (self as *const Rig as u64) << 40;
         self.send(&Request::Call { id, call, image: image.cloned().map(Box::new) });
@@ -345,7 +345,7 @@ impl Rig {
                 // The runner reports `Listening` whenever a program opens a port.
                 Reply::Task { event: TaskEvent::Listening(_), .. } | Reply::Done(_) => {}
                 Reply::Task { number, event } => return (number.0, event),
-                other => panic!("an event was expected, not {other:?}"),
+                other => panic!("expected an event, got {other:?}"),
             }
         }
     }
@@ -360,12 +360,12 @@ impl Rig {
         match self.event().1 {
             TaskEvent::Up { pid, ports, .. } => Ok((pid, ports)),
             TaskEvent::NotStarted { why } => Err(why),
-            other => panic!("the container should run: {other:?}"),
+            other => panic!("expected the container to start, got {other:?}"),
         }
     }
 
     pub fn start(&mut self, order: &TaskOrder, image: &ImageConfig) -> (u32, BTreeMap<u16, u16>) {
-        self.try_start(order, image).unwrap_or_else(|why| panic!("the container should run: {why}"))
+        self.try_start(order, image).unwrap_or_else(|why| panic!("the container did not start: {why}"))
     }
 
     pub fn ended(&mut self) -> Exit {
@@ -380,7 +380,7 @@ impl Rig {
         self.ended()
     }
 
-    /// The lines of a task that has ended.
+    /// Returns the output lines of a task that has ended.
     pub fn output(&self, number: u64) -> Vec<String> {
         let text = fs::read_to_string(self.log(number)).unwrap_or_default();
         text.lines().map(str::to_owned).collect()
@@ -390,7 +390,7 @@ impl Rig {
         self.logs.join(format!("{number}.web/log"))
     }
 
-    /// Waits for a line of a task.
+    /// Waits until the task has printed a line for which `wanted` is true.
     pub fn line(&self, number: u64, wanted: impl Fn(&str) -> bool) -> String {
         until("a line of the task", BOUND, || {
             let text = fs::read_to_string(self.log(number)).ok()?;
@@ -398,7 +398,7 @@ impl Rig {
         })
     }
 
-    /// Runs a shell script in a container to its end. Returns its lines.
+    /// Runs a container until it exits, and asserts that it succeeded. Returns its output lines.
     pub fn script(&mut self, order: &TaskOrder, image: &ImageConfig) -> Vec<String> {
         self.start(order, image);
         let exit = self.ended();

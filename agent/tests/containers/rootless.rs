@@ -1,4 +1,4 @@
-//! Tests containers on a node that belongs to an ordinary user, who has ids in /etc/subuid.
+//! Tests containers on a node that runs as an ordinary user with subordinate ids in /etc/subuid.
 
 use crate::{
     common::{BOUND, until},
@@ -13,10 +13,10 @@ use agent::{
 };
 use std::{fs, net::SocketAddr, os::unix::fs::MetadataExt, path::PathBuf, process::Command};
 
-/// The address of a node, as the provider `local` gives it.
+/// A node address like those that the provider `local` assigns.
 const HOST: &str = "127.80.5.1";
 
-/// Many images for databases have such an entrypoint: it begins as root, gives the data to another user, and continues as that user.
+/// A typical entrypoint of a database image: it begins as root, makes another user the owner of the data, and continues as that user.
 const DATABASE: &str = "chown -R app /data && chmod 700 /data && \
                         exec su app -c 'echo $(id -un) $(cat /proc/self/uid_map | wc -l); echo row >>/data/rows; wc -l </data/rows'";
 
@@ -24,7 +24,7 @@ fn volume(source: MountSource, path: &str) -> Mount {
     Mount { source, path: path.into(), read_only: false }
 }
 
-/// Number of relay processes that still run.
+/// Counts the relay processes that still run. On a rootless node, a relay forwards connections from the node's ports to a container.
 fn relays(ground: &Ground) -> usize {
     let uid = fs::metadata(ground.tasks()).expect("the folder exists").uid();
     let is_relay = |pid: &u32| {
@@ -59,7 +59,8 @@ fn images_that_change_their_user_run_twice_and_keep_their_data() {
     let script = "stat -c %U /data/rows; touch /files/new /run/new; (touch /new) 2>/dev/null || echo refused; hostname; \
                   mount -t tmpfs none /run 2>/dev/null || echo mount=refused";
     assert_eq!(rig.script(&database(3, script), &image), ["app", "refused", "web-3", "mount=refused"]);
-    // Files of the container's root belong to the person, and those of its other users to ids from /etc/subuid.
+    // The container's root user is mapped to the user who runs the node. The container's other users are mapped to ids from /etc/subuid.
+    // Check this by looking at who owns their files on the node.
     let owner = |path: PathBuf| fs::metadata(path).expect("the file exists").uid();
     assert_eq!(owner(files.join("new")), owner(ground.tasks()));
     assert!(owner(ground.volumes().join("shop/db/rows")) > 65_535);
@@ -79,10 +80,10 @@ fn ports_further_programs_and_a_new_runner_work_as_with_root() {
         let command = format!("busybox wget -q -O - http://{HOST}:{port}/");
         until("a page", BOUND, || Some(ground.network.run(&command).stdout).filter(|text| text == b"fine\n"))
     };
-    // Inside, both containers use port 80.
+    // Both containers listen on port 80 internally.
     page(ports[&80]);
     page(others[&80]);
-    // A container reaches the other one at the node's address, but it reaches no program that listens on the node's 127.0.0.1.
+    // One container must reach the other at the node's address, but must not reach a program that listens on the node's 127.0.0.1.
     let secret = ground.network.inside(|| std::net::TcpListener::bind("127.0.0.1:7777").expect("the port is free"));
     let visit = format!("wget -q -O - http://{HOST}:{}/; nc -w 1 127.0.0.1 7777 </dev/null 2>/dev/null || echo refused", others[&80]);
     let (text, exit) = ground.exec(1, &["sh", "-c", &visit], None).expect("the program starts");
@@ -121,7 +122,7 @@ fn the_error_names_what_an_ordinary_user_lacks_and_the_command_that_helps() {
     let mut rig = ground.connect();
     let why = rig.try_start(&shell(1, "true"), &image).expect_err("the user has no ids");
     let help = why.split('`').find(|part| part.starts_with("sudo usermod --add-subuids")).expect(&why);
-    // The command in the error must work without a change.
+    // The command that the error suggests must work exactly as written.
     let words: Vec<&str> = help.split(' ').skip(1).collect();
     assert!(Command::new(words[0]).args(&words[1..]).status().expect("the program starts").success());
     assert_eq!(rig.script(&shell(2, "echo again"), &image), ["again"]);

@@ -1,4 +1,4 @@
-//! Tests that containers continue correctly after their runner was killed.
+//! Tests that containers keep working after their runner is killed.
 
 use crate::{
     common::{BOUND, until},
@@ -78,15 +78,16 @@ fn runners_killed_during_many_starts_leave_nothing_unrecorded_and_nothing_behind
             });
             rig.call_start(&wanted, &image);
         }
-        // Each round kills the runner a little later, in the middle of another start.
+        // Each round kills the runner a little later, so that a different start is interrupted.
         (0..round).for_each(|_| drop(rig.event()));
         std::thread::park_timeout(Duration::from_millis(3 * round));
         ground.kill_runner();
         let recorded = || ground.recorded().iter().map(|task| task.pid).collect::<BTreeSet<_>>();
-        // A forked process that waited for its record when the runner was killed ends without running the task's program.
+        // The runner may have been killed after it forked a process, but before it wrote the task's record. Such a process must exit
+        // without running the task's program.
         until("all processes to be recorded", BOUND, || processes_of(&ground).is_subset(&recorded()).then_some(()));
         let now = processes_of(&ground);
-        assert!(before.is_subset(&now), "round {round} has ended tasks: {before:?}, {now:?}");
+        assert!(before.is_subset(&now), "tasks were lost in round {round}: {before:?}, {now:?}");
         before = now;
     }
     assert!(before.len() > 10, "only {} tasks were started", before.len());

@@ -1,4 +1,4 @@
-//! Writes tar archives, also those that no proper program would write.
+//! Writes tar archives, including malformed and malicious ones.
 
 use flate2::{Compression, write::GzEncoder};
 use std::io::Write;
@@ -15,12 +15,12 @@ pub const FIFO: u8 = b'6';
 pub struct Entry<'a> {
     pub path: &'a str,
     pub kind: u8,
-    /// Where a link leads to.
+    /// The target of a link.
     pub to: &'a str,
     pub mode: u32,
     pub owner: u32,
     pub content: &'a [u8],
-    /// The size that the header names, if it is not that of the content.
+    /// A false size to write into the header. `None`: write the real size of the content.
     pub size: Option<u64>,
 }
 
@@ -64,7 +64,7 @@ impl Archive {
         self.add(Entry { path, kind: HARD, to, ..PLAIN })
     }
 
-    /// Attributes of the next entry (POSIX, "pax Extended Header").
+    /// Adds attributes that apply to the next entry (POSIX, "pax Extended Header").
     pub fn with(self, attributes: &[(&str, &str)]) -> Archive {
         let record = |(name, value): &(&str, &str)| {
             let rest = name.len() + value.len() + 3;
@@ -75,7 +75,7 @@ impl Archive {
         self.add(Entry { path: "attributes", kind: b'x', content: text.as_bytes(), ..PLAIN })
     }
 
-    /// The complete archive.
+    /// Appends the end-of-archive marker and returns the archive's bytes.
     pub fn end(mut self) -> Vec<u8> {
         self.0.extend([0; 1024]);
         self.0

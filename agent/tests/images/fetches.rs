@@ -17,7 +17,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Random characters, which compression hardly makes shorter.
+/// Returns random characters, which compress poorly.
 fn noise(length: usize) -> String {
     let mut state = 88_172_645_463_325_252_u64;
     let mut next = || {
@@ -38,7 +38,7 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
     let registry = Registry::open();
     let layer = Archive::default().file("noise", &noise(3_000_000)).end();
     let pushed = registry.push("acme/app", "1", from_ref(&layer), json!({}));
-    // Like the storage servers of real registries, this one refuses requests that contain the registry's login.
+    // Like the storage servers of real registries, this server refuses requests that contain the registry's login.
     let store = Proxy::start(&registry.address, |_| {
         |asked| {
             if asked.0.contains("\r\nauthorization:") { Answer::Say("400 Bad Request".into(), Vec::new()) } else { Answer::Cut(700_000) }
@@ -78,7 +78,7 @@ fn a_layer_arrives_in_pieces_from_another_host_with_tokens_that_expire() {
         assert_eq!(fetched.expect("the layer arrives in pieces").layers, [digest(&layer)]);
     });
     let ranges = store.asked("/blobs/").into_iter().filter(|head| head.contains("\r\nrange: bytes=")).count();
-    assert!(ranges >= 3, "the download needed only {ranges} further requests");
+    assert!(ranges >= 3, "expected at least 3 range requests, got {ranges}");
 }
 
 #[test]
@@ -98,7 +98,8 @@ fn a_fetch_that_is_killed_at_any_moment_continues_where_it_stopped() {
     });
     let rig = Rig::new();
     let part = rig.path().join("images/blobs").join(packed.hex()).with_extension("part");
-    // The answer begins with headers, which are no part of the layer.
+    // `moment` also counts the HTTP headers of the answer, which are not part of the layer. So the checks below allow the file to be up to
+    // 1,000 bytes shorter.
     let length = || fs::metadata(&part).map_or(0, |about| about.len() as usize);
     let wanted = image(format!("{}/app", proxy.address), pushed);
     block_on(async {
@@ -109,7 +110,7 @@ fn a_fetch_that_is_killed_at_any_moment_continues_where_it_stopped() {
             None
         };
         let fetch = async { Some(rig.images.fetch(&wanted, None, |_| {}).await) };
-        assert_eq!(fetch.or(stop).await, None, "the connection hangs");
+        assert_eq!(fetch.or(stop).await, None, "the fetch must hang until it is killed");
         rig.images.fetch(&wanted, None, |_| {}).await.expect("the download is complete");
     });
     let heads = proxy.asked(&packed.to_string());
@@ -135,7 +136,7 @@ fn simultaneous_requests_for_one_image_share_one_download() {
         let (one, two) = zip(fetch(), fetch()).await;
         assert!(one.is_err() && one == two, "{one:?} {two:?}");
     });
-    assert_eq!(proxy.asked("/app/blobs/").len(), 2, "the configuration and the layer");
+    assert_eq!(proxy.asked("/app/blobs/").len(), 2, "the configuration and the layer must each be fetched once");
     assert_eq!(proxy.asked("/none/manifests/").len(), 1, "the second caller must get the first one's error");
 }
 
@@ -184,7 +185,7 @@ fn the_error_of_a_bad_registry_names_the_reason_and_a_remedy() {
         ("limited", "rate limit"),
         ("closed", "login needed"),
         ("closed/too", "`disco secret set registry/127."),
-        ("circle", "again and again"),
+        ("circle", "too many times"),
         ("away", "10.9.8.7 without encryption"),
         ("odd", "without encryption"),
     ];

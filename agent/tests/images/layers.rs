@@ -1,5 +1,6 @@
-//! Unpacks layers: proper ones, whose files must be as the archive says, and those that try to reach other files. These tests need root:
-//! otherwise the files would belong to ids that this process cannot use.
+//! Tests the unpacking of image layers. For a valid layer, the unpacked files must match the archive. A malicious layer must not reach
+//! files outside its folder. These tests need root, because otherwise the unpacked files would belong to ids from /etc/subuid, which this
+//! process cannot use.
 
 use crate::{
     archive::{Archive, DEVICE, Entry, FIFO, FILE, PLAIN, gzip},
@@ -92,7 +93,7 @@ fn whiteouts_and_folders_that_an_archive_does_not_describe_have_the_form_that_ov
         assert_eq!((about.mode() & 0o7777, about.uid()), (mode, owner), "{name}");
     }
     let gone = about(&layer.join("data/sub/gone"));
-    assert!(gone.file_type().is_char_device() && gone.rdev() == 0, "this is how overlayfs hides a file");
+    assert!(gone.file_type().is_char_device() && gone.rdev() == 0, "an overlayfs whiteout must be the character device 0:0");
     for (name, is_opaque) in [("empty", true), ("again", true), ("both", true), ("new", false)] {
         assert_eq!(attribute(&layer.join(name), "trusted.overlay.opaque").is_some(), is_opaque, "{name}");
     }
@@ -123,8 +124,8 @@ fn no_archive_changes_files_outside_its_layer() {
         (new().file(".wh...", ""), "not a file"),
         (new().file("a/.wh..", ""), "not a file"),
         (new().file("a/.wh.", ""), "not a file"),
-        (new().folder("a", 0o755, 0).file("a", "x"), "something else"),
-        (new().with(&[("path", &deep)]).file("x", ""), "contain each other"),
+        (new().folder("a", 0o755, 0).file("a", "x"), "already has a folder"),
+        (new().with(&[("path", &deep)]).file("x", ""), "nested too deeply"),
         (new().with(&[("path", &"n".repeat(300))]).file("x", ""), "too long"),
         (new().with(&[("GNU.sparse.major", "1")]).file("x", ""), "--sparse"),
         (new().add(Entry { path: "x", kind: b'S', ..PLAIN }), "--sparse"),
@@ -141,7 +142,7 @@ fn no_archive_changes_files_outside_its_layer() {
 
     let name = format!("{outside}/v");
     let layer =
-        unpack(&rig, new().with(&[("path", &name)]).file("x", "inside"), &[]).expect("an absolute name begins at the layer's folder");
+        unpack(&rig, new().with(&[("path", &name)]).file("x", "inside"), &[]).expect("absolute paths are resolved inside the layer");
     assert_eq!(fs::read(layer.join(&name[1..])).expect("the file exists"), b"inside");
     let layer = unpack(&rig, new().link("f", &file).file("f", "new"), &[]).expect("the file replaces the link");
     assert_eq!((fs::read(layer.join("f")).expect("the file exists"), about(&layer.join("f")).is_file()), (b"new".to_vec(), true));
@@ -162,13 +163,13 @@ fn an_incomplete_layer_leaves_no_files() {
     let rig = Rig::new();
     let archive = Archive::default().file("a", "a").add(Entry { path: "b", content: &[7; 300_000], ..PLAIN }).end();
     let (name, plain) = (digest(&archive), &archive[..]);
-    let why = rig.unpack(&gzip(plain), digest(b"other"), &[], usize::MAX).expect_err("a layer with another digest is refused");
+    let why = rig.unpack(&gzip(plain), digest(b"other"), &[], usize::MAX).expect_err("a layer with the wrong digest is refused");
     assert!(why.contains("has the digest") && why.contains(&name.to_string()), "{why}");
-    let why = rig.unpack(plain, name, &[], 200_000).expect_err("a layer without its end is refused");
+    let why = rig.unpack(plain, name, &[], 200_000).expect_err("a truncated layer is refused");
     assert!(why.contains("ends early"), "{why}");
     assert_eq!(rig.layers().len(), 0, "a refused layer must leave no files");
 
-    // Two processes unpack a layer. Kill the first one while the second one writes files.
+    // Unpacking a layer uses two processes, a parent and its child. Kill the parent while the child writes files.
     let folder = rig.path().display().to_string();
     let unpacking = |first: bool| {
         let wanted = |about: &str| about.contains("__unpack\0") && about.contains(&folder);
@@ -177,7 +178,7 @@ fn an_incomplete_layer_leaves_no_files() {
     };
     std::thread::scope(|scope| {
         let kill = scope.spawn(|| {
-            until("the layer's second file is begun", BOUND, || {
+            until("the layer's second file has data", BOUND, || {
                 let folder = rig.layers().into_iter().find(|name| name.ends_with(".new"))?;
                 fs::metadata(rig.layer(&name).with_file_name(folder).join("b")).ok().filter(|about| about.len() > 0)
             });

@@ -1,4 +1,5 @@
-//! A small server in front of a registry. For each request, a rule of the test decides whether to pass it on or to misbehave.
+//! A small server in front of a registry. The test supplies a function, called the rule. For each request, the rule decides whether the
+//! server forwards the request or misbehaves.
 
 use crate::common;
 use std::{
@@ -11,7 +12,7 @@ use std::{
     thread,
 };
 
-/// The head of a request in lower case.
+/// A request's head (request line and headers), converted to lower case.
 pub struct Request(pub String);
 
 impl Request {
@@ -26,7 +27,7 @@ pub enum Answer {
     Cut(usize),
     /// Pass on this many bytes of the answer, and leave the connection open.
     Hang(usize),
-    /// Answer with this status and headers, and with this body. The registry gets no request.
+    /// Answer with this head (status and headers) and this body, without forwarding the request to the registry.
     Say(String, Vec<u8>),
 }
 
@@ -45,7 +46,8 @@ struct Inner {
 }
 
 impl Proxy {
-    /// `rule` gets the address of this server.
+    /// Starts the server. `rule` is called once with the server's address, and returns the function that decides how to answer each
+    /// request.
     pub fn start<R: Fn(&Request) -> Answer + Send + Sync + 'static>(registry: &str, rule: impl FnOnce(&str) -> R) -> Proxy {
         let address = common::address();
         let listener = TcpListener::bind(&address).expect("no other test uses this address");
@@ -86,7 +88,8 @@ impl Inner {
             client.read_exact(&mut byte)?;
             head.push(byte[0]);
             if !head[0].is_ascii_uppercase() {
-                // The client tries TLS first. Go's HTTP servers give this answer to TLS.
+                // This is a TLS handshake, which the client tries first. Answer as a registry would: Go's plain HTTP server responds with
+                // this error.
                 return client.write_all(b"HTTP/1.0 400 Bad Request\r\n\r\n");
             }
         }
@@ -111,7 +114,7 @@ impl Inner {
         registry.read_to_end(&mut answer)?;
         client.write_all(&answer[..answer.len().min(most)])?;
         if hangs {
-            // Returns when the client closes the connection.
+            // Block until the client closes the connection.
             client.read_exact(&mut byte)?;
         }
         Ok(())

@@ -1,4 +1,4 @@
-//! The images of one node, and its runner.
+//! Helpers for tests of images: sets up the image store of one node, and starts the node's runner.
 
 use crate::common;
 use agent::{
@@ -26,7 +26,7 @@ use std::{
 };
 use tempfile::TempDir;
 
-/// How long these tests let a node try again while a registry fails.
+/// How long a node in these tests keeps retrying when a registry fails.
 const PATIENCE: Duration = Duration::from_secs(3);
 
 pub struct Rig {
@@ -50,7 +50,7 @@ impl Rig {
         self.folder.path()
     }
 
-    /// Starts the runner if none runs, and returns its socket.
+    /// Starts the runner unless it is already running, and returns its socket.
     pub fn runner(&self) -> PathBuf {
         let folder = self.path().join("tasks");
         let mut command = Command::new(env!("CARGO_BIN_EXE_discod"));
@@ -60,12 +60,12 @@ impl Rig {
         folder.join(wire::SOCKET)
     }
 
-    /// The process ids of this process's children that fetch images.
+    /// Returns the pids of the test's child processes that are fetching images.
     pub fn children(&self) -> Vec<u32> {
         processes(|about| about.contains("discod\0__fetch\0") && about.ends_with(&format!("\n{}", std::process::id())))
     }
 
-    /// Sends a layer to the runner as the daemon does, but at most `most` bytes of it. `digest`: that of the unpacked layer.
+    /// Sends a layer to the runner as the daemon does, but stops after `most` bytes. `digest` is the digest of the uncompressed layer.
     pub fn unpack(&self, packed: &[u8], digest: Digest, below: &[Digest], most: usize) -> Result<(), String> {
         let socket = self.runner();
         let answer = block_on(async {
@@ -81,7 +81,7 @@ impl Rig {
         match answer {
             Ok(Some(LayerAnswer::Unpacked)) => Ok(()),
             Ok(Some(LayerAnswer::Refused(why) | LayerAnswer::Full { why })) => Err(why),
-            other => panic!("the runner gives no answer: {other:?}"),
+            other => panic!("the runner did not answer: {other:?}"),
         }
     }
 
@@ -97,7 +97,7 @@ impl Rig {
         })
     }
 
-    /// Makes all files of images two hours old.
+    /// Sets the modification time of all image files to two hours ago.
     pub fn age_images(&self) {
         let then = SystemTime::now() - Duration::from_secs(7_200);
         for folder in ["blobs", "records"] {
@@ -108,7 +108,7 @@ impl Rig {
         }
     }
 
-    /// The names in the folder with all layers, without those that end with `.unsynced`.
+    /// Lists the folder that holds the layers. Leaves out names that end with `.unsynced`.
     pub fn layers(&self) -> BTreeSet<String> {
         let entries = fs::read_dir(self.path().join("tasks").join(layers::FOLDER)).into_iter().flatten().flatten();
         entries.map(|entry| entry.file_name().to_string_lossy().into_owned()).filter(|name| !name.ends_with(".unsynced")).collect()
@@ -136,7 +136,8 @@ pub fn block_on<T>(work: impl Future<Output = T>) -> T {
     common::block_on(async |_| work.await)
 }
 
-/// The running processes for which `wanted` is true. It gets the command line, a line break and the parent's process id.
+/// Returns the running processes for which `wanted` is true. `wanted` receives a string that consists of the process's command line, a line
+/// break and the parent's process id.
 pub fn processes(wanted: impl Fn(&str) -> bool) -> Vec<u32> {
     let about = |pid: &u32| {
         let command = fs::read(format!("/proc/{pid}/cmdline")).ok()?;

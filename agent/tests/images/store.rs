@@ -1,4 +1,4 @@
-//! Images that come from archives, and what happens to images that are damaged or not needed.
+//! Tests importing images from archives, and the handling of images that are damaged or no longer needed.
 
 use crate::{
     archive::{Archive, Entry, PLAIN, gzip},
@@ -9,7 +9,7 @@ use agent::model::digest::Digest;
 use serde_json::{Value, json};
 use std::{fs, path::PathBuf};
 
-/// Gives an archive to a node.
+/// Imports an image archive into the node's image store.
 fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, String> {
     let path = rig.path().join("archive");
     fs::write(&path, archive).expect("the disk works");
@@ -20,11 +20,11 @@ fn import(rig: &Rig, archive: &[u8], name: Option<&str>) -> Result<Digest, Strin
 #[test]
 fn an_image_comes_from_an_archive_of_any_common_program() {
     let layer = Archive::default().file("a", "a").end();
-    // Equal layers count once: overlayfs takes no folder twice.
+    // The image lists the same layer twice. The node must use the layer only once, because overlayfs refuses a folder that is listed twice.
     let settings = config(&[layer.clone(), layer.clone()], json!({ "Cmd": ["a"] })).to_string();
     let rig = Rig::new();
 
-    // As Docker wrote it before version 25: equal layers are links, and the list comes last.
+    // An archive in the format of Docker before version 25: a repeated layer is a symlink, and manifest.json comes last.
     let list = json!([{ "Config": "c.json", "RepoTags": ["app:1"], "Layers": ["one/layer.tar", "two/layer.tar"] }]).to_string();
     let archive = Archive::default()
         .folder("one/", 0o755, 0)
@@ -53,7 +53,7 @@ fn an_image_comes_from_an_archive_of_any_common_program() {
         images.push(described);
     }
     let archive = gzip(&archive.file("index.json", &json!({ "manifests": images }).to_string()).end());
-    let why = import(&rig, &archive, None).expect_err("an archive with two images needs a choice");
+    let why = import(&rig, &archive, None).expect_err("the archive has two images, so the caller must name one");
     assert!(why.contains("has 2 images") && why.contains("docker.io/library/two:latest"), "{why}");
     let two = import(&rig, &archive, Some("two")).expect("the archive has the image");
     assert_eq!(block_on(rig.images.config(two)).expect("the image is complete").command, ["two"]);
@@ -95,7 +95,7 @@ fn a_damaged_layer_is_fetched_again_and_what_no_image_needs_is_deleted() {
     block_on(rig.images.keep(Vec::new(), Some(&rig.runner()))).expect("the disk works");
     assert_eq!(unpacked(), [(true, true); 3], "new files must not be deleted");
     rig.age_images();
-    // This file has the same effect as another process that is still writing the record.
+    // Create this file to simulate another process that is still writing the record.
     let unfinished = rig.path().join("images/records").join(digests[0].hex()).with_extension("unfinished");
     fs::write(&unfinished, "").expect("the disk works");
     block_on(rig.images.keep(vec![digests[1]], Some(&rig.runner()))).expect("the disk works");

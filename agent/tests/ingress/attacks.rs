@@ -1,4 +1,5 @@
-//! What attackers try: smuggled requests, false headers, other names, slow requests, many passwords.
+//! Tests attacks on the ingress (the HTTP proxy in front of public services): request smuggling, forged headers, mismatched host names,
+//! slow requests and password guessing.
 
 use crate::{
     frame, has,
@@ -30,7 +31,7 @@ fn a_tls_connection_for_one_name_gets_no_answers_for_another() {
     rig.serve(&[&task]);
     has(&ask(&mut rig.tls(), &get("/", "closed.example.org", "")), &["HTTP/1.1 421"]);
     for name in ["plain.example.org", "other.example"] {
-        assert!(rig.try_tls(name, "http/1.1").is_err(), "there is no certificate for {name}, and none of another name is shown");
+        assert!(rig.try_tls(name, "http/1.1").is_err(), "{name} has no certificate, so the handshake must fail");
     }
 }
 
@@ -73,18 +74,19 @@ fn no_request_can_be_smuggled_to_a_task() {
         let request = format!("POST /outer HTTP/1.1\r\nHost: example.org\r\n{head}\r\n{body}");
         visitor.write_all(request.as_bytes()).expect("the process reads");
         visitor.sock.set_read_timeout(Some(Duration::from_millis(500))).expect("a time above 0");
-        // Each answer of the task contains the request head that the task received.
+        // In each answer, the task echoes the request head that it received.
         let answers = read(&mut visitor, Some("no answer has this"));
         for seen in answers.split("POST /outer").skip(1) {
             let seen = seen.split("\r\n\r\n").next().unwrap_or_default().to_ascii_lowercase();
-            assert!(!(seen.contains("content-length") && seen.contains("transfer-encoding")), "{what}: the task sees both\n{seen}");
+            assert!(!(seen.contains("content-length") && seen.contains("transfer-encoding")), "{what}: the task got both headers\n{seen}");
         }
-        // The proxy itself may treat the inner request as the next one. Then it checks this request, too, and adds the visitor's address.
+        // The proxy itself may treat the inner request as the next one. That is safe, because it then checks that request too, and adds the
+        // visitor's address.
         let count = |line: &str| answers.matches(&format!("\r\n{line}: ")).count();
         let is_refused = answers.starts_with("HTTP/1.1 400") && !answers.contains("/outer");
         assert!(is_refused || count("host") == count("x-forwarded-for"), "{what}:\n{answers}");
     }
-    // No answer is left over from the attacks: each visitor gets the answer to its own request.
+    // No answer may be left over from the attacks: each visitor must get the answer to its own request.
     for n in 0..5 {
         has(&ask(&mut rig.tls(), &get(&format!("/own{n}"), "example.org", "")), &[&format!("GET /own{n} HTTP/1.1")]);
     }
@@ -105,7 +107,7 @@ fn slow_requests_do_not_block_other_visitors() {
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
         assert!(begun.elapsed() < Duration::from_secs(5));
     }
-    // The server closed those that had been silent for longest.
+    // To make room, the server should have closed the connections that had been silent the longest.
     let mut closed = 0;
     for stream in &mut slow[..150] {
         stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above 0");
@@ -114,17 +116,18 @@ fn slow_requests_do_not_block_other_visitors() {
     assert!(closed > 100, "only {closed} of 150 were closed");
 }
 
-/// Over HTTP/2, each connection carries several requests. The visitors here want as much as possible, and read nothing.
+/// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for responses that never end, and announce the
+/// largest flow-control window, but never read.
 #[test]
 fn answers_that_no_visitor_reads_need_little_memory() {
     const VISITORS: usize = 60;
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
     let (pid, most) = (rig.pid(), (i32::MAX as u32).to_be_bytes());
-    // SETTINGS_INITIAL_WINDOW_SIZE is 4.
+    // The setting with id 4 is SETTINGS_INITIAL_WINDOW_SIZE.
     let settings = frame(4, 0, 0, &[&[0, 4][..], &most].concat());
     let window = frame(8, 0, 0, &(i32::MAX as u32 - 65_535).to_be_bytes());
-    // GET, https, then `:path` (4) and `:authority` (1) as literals.
+    // HPACK-encoded headers: GET and https from the static table, then `:path` (index 4) and `:authority` (index 1) with literal values.
     let headers = [&[0x82, 0x87, 0x04, 8][..], b"/endless", &[0x01, 11], b"example.org"].concat();
     let requests = (0..32).flat_map(|n| frame(1, 5, 2 * n + 1, &headers));
     let all: Vec<u8> = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".iter().copied().chain(settings).chain(window).chain(requests).collect();
@@ -136,7 +139,7 @@ fn answers_that_no_visitor_reads_need_little_memory() {
     let _visitors: Vec<_> = (0..VISITORS).map(visitor).collect();
     let begun = Instant::now();
     while task.connections.load(std::sync::atomic::Ordering::SeqCst) < VISITORS * 8 {
-        assert!(begun.elapsed() < LONG, "the task gets too few requests");
+        assert!(begun.elapsed() < LONG, "the task received too few requests");
         has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
     }
     let status = std::fs::read_to_string(format!("/proc/{pid}/status")).expect("the process still runs");

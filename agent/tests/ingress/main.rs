@@ -1,4 +1,4 @@
-//! Tests what visitors of public services get, with the real process `discod ingress` and real sockets.
+//! Tests how the ingress responds to visitors of public services. The tests use a real `discod ingress` process and real sockets.
 
 mod attacks;
 mod rig;
@@ -32,7 +32,7 @@ fn names_lead_to_https_and_to_the_first_name_once_there_is_a_certificate() {
     has(&ask(&mut rig.plain(), &get("/x?y=1", "www.example.org", "")), &["HTTP/1.1 308", &secure]);
     let mut www = rig.try_tls("www.example.org", "http/1.1").expect("the certificate has this name");
     has(&ask(&mut www, &get("/x?y=1", "www.example.org", "")), &["HTTP/1.1 308", &secure]);
-    // This header comes from another proxy, which has received the request over HTTPS.
+    // Simulate another proxy that received the request over HTTPS and added this header.
     let answer = ask(&mut rig.plain(), &get("/", "example.org", "X-Forwarded-Proto: https\r\n"));
     has(&answer, &["200 OK", "x-forwarded-proto: https\r\n"]);
     has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["200 OK", "x-forwarded-proto: https\r\n"]);
@@ -60,7 +60,8 @@ fn frame(kind: u8, flags: u8, stream: u32, body: &[u8]) -> Vec<u8> {
 fn http2_and_http1_look_the_same_to_a_task() {
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
-    // GET, https and `/` from the static table, then literals without an index (RFC 7541, 6.2.2): `:authority` is 1, `cookie` is 32.
+    // HPACK-encoded headers: GET, https and `/` from the static table, then headers with literal values (RFC 7541, 6.2). Their names also
+    // come from the static table: `:authority` has index 1, and `cookie` has index 32.
     let cookie = |value: &[u8]| [&[0x0f, 32 - 15, value.len() as u8][..], value].concat();
     let headers = [&[0x82, 0x87, 0x84, 0x41, 11][..], b"example.org", &cookie(b"a=1"), &cookie(b"b=2")].concat();
     let mut stream = rig.try_tls("example.org", "h2").expect("the certificate is valid");
@@ -109,13 +110,13 @@ fn requests_avoid_dead_tasks_and_wait_for_the_next_one() {
     let answers: Vec<String> = (0..60).map(|_| ask(&mut visitor, &get("/", "example.org", ""))).collect();
     assert!(answers.iter().all(|answer| answer.starts_with("HTTP/1.1 200")));
     for task in [&one, &two] {
-        assert!(answers.iter().any(|answer| answer.contains(&format!("port {}\n", task.address.port()))), "both tasks take part");
+        assert!(answers.iter().any(|answer| answer.contains(&format!("port {}\n", task.address.port()))), "both tasks must get requests");
     }
     rig.serve(&[]);
     let begun = Instant::now();
     let refused = ask(&mut visitor, &get("/", "example.org", ""));
     has(&refused, &["HTTP/1.1 503", "retry-after: "]);
-    assert!(begun.elapsed() > Duration::from_secs(1), "a task could have come back");
+    assert!(begun.elapsed() > Duration::from_secs(1), "the request must wait for a task to come back");
     thread::scope(|scope| {
         let waiting = scope.spawn(|| ask(&mut rig.tls(), &get("/", "example.org", "")));
         rig.serve(&[&one]);
@@ -130,10 +131,10 @@ fn a_task_that_closes_unused_connections_loses_no_request() {
     let mut visitor = rig.tls();
     for round in 0..40 {
         has(&ask(&mut visitor, &get("/", "example.org", "")), &["HTTP/1.1 200"]);
-        // The next request meets the moment in which the task closes the connection.
+        // Time the next request so that it arrives just when the task closes its idle connection.
         thread::sleep(Duration::from_millis(190 + round % 5 * 5));
     }
-    assert!(task.connections.load(SeqCst) > 1, "the task has closed some");
+    assert!(task.connections.load(SeqCst) > 1, "the task should have closed some idle connections");
 }
 
 #[test]
@@ -146,11 +147,12 @@ fn requests_are_remembered_without_their_secrets() {
         &["401"],
     );
     has(&ask(&mut rig.plain(), &get("/", "other.example", "")), &["HTTP/1.1 404"]);
-    // This visitor leaves while the request waits for a task. A visitor who leaves before the process has read the request does not count.
+    // This visitor disconnects while its request waits for a task. If it disconnects before the ingress process has read the request,
+    // nothing is recorded. So retry with a longer wait until the request is recorded.
     rig.serve(&[]);
     let (mut stay, is_over) = (Duration::from_millis(50), || rig.requests().0.requests.len() == 3);
     while !is_over() {
-        assert!(stay < Duration::from_secs(5), "visitors have left, but no request is over");
+        assert!(stay < Duration::from_secs(5), "visitors disconnected, but none of their requests was recorded");
         let mut stream = rig.plain();
         stream.write_all(get("/left", "plain.example.org", "").as_bytes()).expect("the process reads");
         thread::sleep(stay);
@@ -174,7 +176,7 @@ fn events_arrive_one_by_one() {
     rig.serve(&[&task]);
     let (mut visitor, seen) = (rig.tls(), rig.folder.path().join("seen"));
     visitor.write_all(get("/events", "example.org", &format!("X-Seen: {}\r\n", seen.display())).as_bytes()).expect("the process reads");
-    // The task sends the second event only after this.
+    // The task sends the second event only after the file `seen` exists. So the first event arrives only if the proxy does not buffer it.
     has(&read(&mut visitor, Some("data: 0")), &["data: 0"]);
     fs::write(&seen, "").expect("the folder is ours");
     has(&read(&mut visitor, Some("data: 1")), &["data: 1"]);
@@ -200,7 +202,7 @@ fn an_upload_is_neither_limited_nor_buffered() {
         }
     }
     has(&read(&mut visitor, None), &["200 OK", &format!("bytes {}\n", 64 * MIB)]);
-    assert!(most < 16 * 1024, "{most} kB of memory for an upload of 64 MiB");
+    assert!(most < 16 * 1024, "the ingress used {most} kB of memory for an upload of 64 MiB");
 }
 
 #[test]
@@ -210,7 +212,7 @@ fn the_process_ends_when_its_node_is_gone() {
     let (pid, begun) = (rig.pid(), Instant::now());
     drop(rig);
     while fs::exists(format!("/proc/{pid}")).expect("Linux has it") {
-        assert!(begun.elapsed() < BOUND, "the process {pid} still runs");
+        assert!(begun.elapsed() < BOUND, "process {pid} did not exit");
         thread::sleep(Duration::from_millis(50));
     }
 }

@@ -65,7 +65,7 @@ fn say(words: impl std::fmt::Display) {
     writeln!(out, "\nsaid {words}").and_then(|()| out.flush()).expect("the test reads this output");
 }
 
-/// The code of the process that the tests below start and kill. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that the tests below start and kill. Does nothing when run as a normal test.
 #[test]
 fn agent_side() {
     let Ok(part) = std::env::var("AGENT_SIDE") else { return };
@@ -87,7 +87,7 @@ fn agent_side() {
                 apart: None,
             };
             let null = File::open("/dev/null").expect("/dev/null exists");
-            // Start two processes at the same time: neither may keep the other's pipe open.
+            // Start two processes at the same time, to check that neither keeps the other's pipe open.
             let held = [(), ()].map(|()| HeldChild::fork(&program, [&null; 3], None).expect("a process can be forked"));
             held.iter().for_each(|child| say(child.pid));
             say("ready");
@@ -147,7 +147,7 @@ fn tasks_outlive_a_killed_daemon_and_are_found_with_their_pids() {
     assert!(pids.len() == 3 && pids.iter().all(|pid| lives(*pid)), "{words:?}");
     let spoken = |number: u32| fs::metadata(folder.path().join(format!("logs/{number}.web/log"))).is_ok_and(|log| log.len() > 0);
     until("each task to have printed its line", BOUND, || (1..=3).all(spoken).then_some(()));
-    // The third task ends while no daemon runs.
+    // End the third task while no daemon is running.
     let third = ProcessRecord::of(pids[2]).expect("/proc exists").expect("the process still runs");
     third.end(BOUND).expect("this user may end the process");
     let is_over = || all_in(&folder.path().join("tasks")).is_ok_and(|tasks| tasks.iter().any(|task| task.exit.is_some()));
@@ -184,16 +184,16 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
         rig.start(shell(2, "sleep 0.2; exit 7")).await;
         for _ in 0..3 {
             folder.kill_runner();
-            // Do not use `until` here: it would block the daemon's side, which starts the next runner.
+            // Do not use `until` here. It would block this thread, and the daemon's code needs the thread to start the next runner.
             while !folder.runner().alive().expect("/proc exists") {
                 async_io::Timer::after(Duration::from_millis(5)).await;
             }
         }
-        // Since Linux 6.15, the kernel also reports the exit status of a process that is not a child of the caller.
+        // The exit status may be unknown, because Linux before 6.15 reports it only to the parent of the process.
         let exit = loop {
             match rig.event().await {
-                // The first runner was killed after it had started the task, but before it had confirmed the call. So the daemon repeats
-                // the call, and the next runner answers that the task runs already.
+                // This event arrives if the first runner was killed after starting the task but before confirming the call. The daemon then
+                // repeats the call, and the next runner answers that the task is already running.
                 (2, TaskEvent::Up { ready: true, .. }) => {}
                 (2, TaskEvent::Ended(exit)) => break exit,
                 other => panic!("task 2 should have ended: {other:?}"),
@@ -209,7 +209,7 @@ fn tasks_outlive_a_killed_runner_and_lose_no_output() {
     });
 }
 
-/// How many tasks a round of the next test starts.
+/// The number of tasks that the next test starts in each round.
 const STARTS: u64 = 15;
 
 /// The processes of this node's tasks, found by a variable in their environment.
@@ -234,7 +234,7 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
         }
     };
     let mut before = BTreeSet::new();
-    // On a busy machine, the first rounds are over before a task has started.
+    // On a busy machine, the first rounds may be over before any task has started. So continue until enough tasks are running.
     let mut round = 0;
     while round < 10 || before.len() <= 10 {
         assert!(round < 100, "only {} tasks were started", before.len());
@@ -248,19 +248,21 @@ fn killed_daemons_and_runners_leave_no_unrecorded_process_and_end_no_task() {
             agent.kill();
             kill_runner();
         }
-        // A forked process that waited for its record when the runner was killed ends without running the task's program.
+        // The runner may have been killed after it forked a process, but before it wrote the task's record. Such a process must exit
+        // without running the task's program.
         let recorded =
             || all_in(&folder.path().join("tasks")).expect("the folder can be listed").iter().map(|task| task.pid).collect::<BTreeSet<_>>();
         let unrecorded = || processes_of(node).difference(&recorded()).copied().collect::<Vec<_>>();
         until("all processes to be recorded", BOUND, || unrecorded().is_empty().then_some(()));
         let now = processes_of(node);
-        assert!(before.is_subset(&now), "round {round} has ended tasks: {before:?}, {now:?}");
+        assert!(before.is_subset(&now), "tasks were lost in round {round}: {before:?}, {now:?}");
         before = now;
         round += 1;
     }
 }
 
-/// Only the newest part of a log stays on the disk, but its offsets count from the first byte.
+/// Only the newest part of a log stays on the disk. But the file's length still includes the freed part, so the length shows whether all
+/// output has arrived.
 #[test]
 fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
     const LAST: u64 = 12_500_000;
@@ -291,7 +293,7 @@ fn a_hundred_megabytes_arrive_whole_while_daemons_and_runners_are_killed() {
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
         let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
         assert!(numbers.len() == lines.len() && numbers.last() == Some(&LAST), "{:?}", lines.last());
-        assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no line is missing or twice");
+        assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
         rig.stop(1, 15, 5_000).await;
     });
 }
@@ -339,7 +341,7 @@ fn invalid_records_are_set_aside_and_do_not_block_other_tasks() {
     });
 }
 
-/// The node's control group, or an empty set if the machine does not allow one.
+/// Returns a set that contains the node's control group. The set is empty if the machine does not allow control groups.
 fn groups_of(folder: &Path) -> BTreeSet<PathBuf> {
     let tasks = all_in(&folder.join("tasks")).expect("the folder can be listed");
     tasks.iter().filter_map(|task| Some(Path::new(task.cgroup.as_ref()?).parent()?.to_owned())).collect()
@@ -353,7 +355,7 @@ fn a_started_runner_removes_the_groups_that_a_killed_one_left() {
     agent.kill();
     folder.kill_runner();
     let groups = groups_of(folder.path());
-    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("where there are groups, we may make them"));
+    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("this process may create control groups"));
     common::block_on(async |spawner| {
         let rig = Rig::open(folder.path(), node, &spawner);
         for _ in 1..=3 {
@@ -374,10 +376,10 @@ fn tasks_of_a_dead_daemon_can_be_ended_with_their_records() {
     let (agent, words) = AgentSide::begin("tasks", folder.path(), fresh_node());
     agent.kill();
     let groups = groups_of(folder.path());
-    // The control group of a task whose record the runner had no time to write.
-    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("where there are groups, we may make them"));
+    // Simulate a runner that created a task's control group, but died before it wrote the task's record.
+    groups.iter().for_each(|node| fs::create_dir_all(node.join("99/inside")).expect("this process may create control groups"));
     end_recorded(&folder.path().join("tasks"), Duration::from_secs(5)).expect("this test started the processes");
     assert!(words.iter().all(|pid| !lives(pid.parse().expect("a pid"))));
     assert!(groups.iter().all(|node| !node.exists()), "{groups:?}");
-    end_recorded(&folder.path().join("nothing"), Duration::ZERO).expect("no folder, no tasks");
+    end_recorded(&folder.path().join("nothing"), Duration::ZERO).expect("a missing folder is not an error");
 }

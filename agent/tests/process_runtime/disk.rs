@@ -1,4 +1,4 @@
-//! Tests what happens to tasks and their output when the disk with the logs does not answer.
+//! Tests what happens to tasks and their output when the log disk hangs.
 
 use crate::{
     common,
@@ -34,9 +34,9 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Ignore an error: the file system is still frozen only if the test has failed.
+        // Ignore an error: unless the test has failed, the file system is already unfrozen.
         let _ = Command::new("fsfreeze").arg("-u").arg(&self.0).output();
-        // Use a lazy umount(8), because the process that writes the logs may still run.
+        // Use a lazy umount(8), because the process that writes the logs may still be running.
         let _ = Command::new("umount").arg("-l").arg(&self.0).output();
     }
 }
@@ -47,8 +47,9 @@ fn run(program: &str, arguments: &[&Path]) {
     assert!(output.status.success(), "{program}: {}", String::from_utf8_lossy(&output.stderr));
 }
 
-/// Writes 1000 bytes every millisecond for seven seconds. Then it writes again and again how many lines that were, how long the longest
-/// write took, in milliseconds, and how often it has written this.
+/// A Perl script that writes a line of 1000 bytes every millisecond for seven seconds. Then it prints a summary line once a second. The
+/// summary has three numbers: how many lines were written, how many milliseconds the longest write took, and how many summaries have been
+/// printed.
 const WRITER: &str = r#"
 use POSIX; $| = 1;
 my $ticks = POSIX::sysconf(POSIX::_SC_CLK_TCK);
@@ -66,7 +67,7 @@ for my $times (1 .. 1000) {
 }
 "#;
 
-/// How long the disk does not answer.
+/// How long the disk hangs.
 const FROZEN: Duration = Duration::from_secs(5);
 
 #[test]
@@ -90,18 +91,18 @@ fn a_hanging_disk_stops_no_task_and_lost_output_is_counted() {
         let last = rig.line(1, |line| line.starts_with("wrote "));
         let numbers: Vec<usize> = last.split([' ', ',']).filter_map(|word| word.parse().ok()).collect();
         let [wrote, longest_ms, times] = numbers[..] else { panic!("{last}") };
-        // The runtime begins to discard output after 400 ms. The remaining time is a margin for a busy machine.
+        // The runtime begins to discard output after 400 ms. The limit below is much higher, to leave a margin for a busy machine.
         assert!(longest_ms < FROZEN.as_millis() as usize * 3 / 4, "{last}");
         let lines = rig.lines(Wanted { service: "web".into(), ..Wanted::default() }).await;
         let text: Vec<String> = lines.iter().map(|line| String::from_utf8_lossy(&line.text).into_owned()).collect();
         let missing: usize = text.iter().filter_map(|line| line.strip_prefix("disco: ")?.split(' ').next()?.parse::<usize>().ok()).sum();
         let present = text.iter().filter(|line| line.starts_with(|first: char| first.is_ascii_digit())).count();
-        assert!(missing > 100, "the pipe holds 64 lines: {missing}");
-        // If the disk is still slow, earlier lines with `wrote` may be missing too.
+        assert!(missing > 100, "too few lines were reported lost ({missing}), given that the pipe holds only 64");
+        // If the disk is still slow, earlier summary lines may have been discarded too.
         assert_eq!(present + missing, wrote + times - 1, "{last}");
         match rig.event().await {
             (1, TaskEvent::OutputLost { lines, .. }) => assert!(lines > 0 && lines <= missing as u64, "{lines} of {missing}"),
-            other => panic!("the lost output was to be reported, not {other:?}"),
+            other => panic!("expected a report of lost output, got {other:?}"),
         }
         rig.stop(1, 9, 0).await;
     });

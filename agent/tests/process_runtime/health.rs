@@ -20,7 +20,7 @@ use std::{
     time::Duration,
 };
 
-/// A task that does nothing, with this check.
+/// Returns an order for an idle task that has this health check.
 fn checked(number: u64, check: Check) -> TaskOrder {
     let mut order = shell(number, "exec sleep 1000");
     let quick = Some(200);
@@ -32,7 +32,7 @@ fn program(script: &str) -> Check {
     Check::Command(["/bin/sh", "-c", script].map(str::to_owned).into())
 }
 
-/// The result of the next check that is reported: why it has failed, or `None`.
+/// Waits for the next reported result of a check. Returns the reason if the check failed, and `None` if it passed.
 async fn result(rig: &Rig) -> Option<String> {
     match rig.event().await.1 {
         TaskEvent::Checked { failure } => failure,
@@ -88,7 +88,7 @@ fn a_check_that_hangs_is_killed_with_everything_it_has_started() {
         let first: Vec<u32> = text.lines().next().expect("a line").split(' ').map(|pid| pid.parse().expect("a number")).collect();
         assert!(first.len() == 2 && !first.iter().any(|pid| lives(*pid)), "{text}");
 
-        // The runner also kills the processes of a check if the task ends during the check.
+        // The runner must also kill a check's processes if the task ends during the check.
         assert_eq!(rig.stop(1, 15, 5_000).await, Exit::Signal(15));
         let text = fs::read_to_string(&pids).expect("the check has written it");
         let all: Vec<u32> = text.split_whitespace().map(|pid| pid.parse().expect("a number")).collect();
@@ -156,8 +156,8 @@ fn a_paused_task_is_not_checked_and_an_unhealthy_one_ends_as_failed() {
         rig.start(shell(2, "exec sleep 1000")).await;
         let before = count();
         async_io::Timer::after(Duration::from_millis(700)).await;
-        // One check may have begun before the pause.
-        assert!(count() <= before + 1, "three checks were due");
+        // Allow one more check, because it may have begun before the pause.
+        assert!(count() <= before + 1, "a paused task must not be checked");
         pause(false);
         while count() < before + 2 {
             async_io::Timer::after(Duration::from_millis(10)).await;
@@ -201,11 +201,11 @@ fn a_new_runner_and_a_new_daemon_continue_the_checks_with_the_tasks_secrets() {
     common::block_on(async |spawner| {
         let rig = Rig::open(ground.path(), node, &spawner);
         match rig.event().await.1 {
-            TaskEvent::Up { ready, limits, .. } => assert!(ready && limits.is_some(), "a check has passed before"),
+            TaskEvent::Up { ready, limits, .. } => assert!(ready && limits.is_some(), "the task must be ready, since a check passed"),
             other => panic!("the task should run: {other:?}"),
         }
         rig.found().await;
-        assert_eq!(result(&rig).await, None, "the result may have been lost");
+        assert_eq!(result(&rig).await, None, "the result must be reported again, in case it was lost");
         let before = lines();
         while lines() < before + 2 {
             async_io::Timer::after(Duration::from_millis(10)).await;

@@ -1,4 +1,4 @@
-//! Tests that the runner becomes another program while its tasks run (`disco upgrade`).
+//! Tests renewal: the runner replaces its own program with execve(2) while its tasks keep running (`disco upgrade`).
 
 use crate::{
     common::{self, BOUND, until},
@@ -32,7 +32,7 @@ use std::{
 
 const DISCOD: &str = env!("CARGO_BIN_EXE_discod");
 
-/// Asks the runner to become this program. `None`: the runner has ended.
+/// Asks the runner to switch to this program. Returns `None` if the runner exits without an answer.
 async fn ask(ground: &Ground, program: &Path) -> Option<Renewal> {
     let socket = ground.path().join("tasks").join(wire::SOCKET);
     let path = SocketPath::of(&socket).expect("the folder is there");
@@ -58,7 +58,7 @@ fn script(folder: &Path, name: &str, text: &str) -> PathBuf {
     path
 }
 
-/// The task `number` prints this many numbers, and ends with its number as the exit code.
+/// Returns the last number that a task prints; each task counts up from 1. The task then exits with `number` as its exit code.
 fn last_of(number: u64) -> u64 {
     number * 400_000
 }
@@ -92,7 +92,7 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
                 match input {
                     Input::Task { event: TaskEvent::Up { .. }, .. } => {}
                     Input::Task { number, event: TaskEvent::Ended(exit) } => drop(ends.insert(number.0, exit)),
-                    other => panic!("a task was to run to its end: {other:?}"),
+                    other => panic!("expected the task to run to its end, got {other:?}"),
                 }
             }
         }
@@ -105,9 +105,9 @@ fn a_renewed_runner_keeps_its_process_its_tasks_and_all_their_output() {
             let lines = rig.lines(Wanted { service: "web".into(), task: number.to_string(), ..Wanted::default() }).await;
             let numbers: Vec<u64> = lines.iter().filter_map(|line| std::str::from_utf8(&line.text).ok()?.parse().ok()).collect();
             assert!(numbers.len() == lines.len() && numbers.last() == Some(&last_of(number)), "{:?}", lines.last());
-            assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "no line is missing or twice");
+            assert!(numbers.windows(2).all(|pair| pair[0] + 1 == pair[1]), "a line is missing or repeated");
         }
-        // Every process that the earlier programs had started was reaped.
+        // The runner must also reap the processes that it started before a renewal.
         let is_zombie = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/status")).is_ok_and(|status| status.contains("State:\tZ"));
         let children = || {
             let all = fs::read_dir("/proc").expect("/proc exists").flatten();
@@ -125,7 +125,7 @@ fn a_task_that_is_being_stopped_gets_one_signal_and_its_time_also_from_a_renewed
         rig.start(shell(1, "trap 'echo asked' TERM; echo ready; while :; do sleep 0.05; done")).await;
         rig.line(1, |line| line == "ready");
         rig.runtime.carry_out(TaskCall::Stop { number: TaskNumber(1), signal: 15, timeout_ms: 3_000, failure: None, drains: false });
-        // Do not use `until` here: it would block the daemon's side, which passes on the call.
+        // Do not use `until` here. It would block this thread, and the daemon's code needs the thread to send the call to the runner.
         while !fs::read_to_string(rig.logs.join("1.web/log")).is_ok_and(|log| log.contains("asked")) {
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
@@ -147,7 +147,7 @@ fn a_renewal_is_refused_while_the_runner_unpacks_an_image() {
         wire::send(&mut &layer, &request).await.expect("the runner reads");
         match ask(ground, Path::new(DISCOD)).await {
             Some(Renewal::Refused(why)) => assert!(why.contains("unpacking an image"), "{why}"),
-            other => panic!("the layer never arrives completely: {other:?}"),
+            other => panic!("expected a refusal while the layer is incomplete, got {other:?}"),
         }
         drop(layer);
         assert_eq!(ask(ground, Path::new(DISCOD)).await, Some(Renewal::Done));
@@ -172,13 +172,13 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
         for (program, reason) in bad {
             match ask(&ground, &program).await {
                 Some(Renewal::Refused(why)) => assert!(why.contains(reason), "{why}"),
-                other => panic!("{} was to be refused: {other:?}", program.display()),
+                other => panic!("{} should have been refused: {other:?}", program.display()),
             }
             assert!(ground.runner() == runner && parent_of(task) == runner.pid);
         }
-        // After a failed execve(2), a closed connection must still not end the runner: it ignores SIGPIPE (13).
+        // After a failed execve(2), the runner must still ignore SIGPIPE (signal 13), or a closed connection would kill it.
         let status = fs::read_to_string(format!("/proc/{}/status", runner.pid)).expect("the process runs");
-        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel tells it");
+        let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:")).expect("the kernel reports SigIgn");
         assert_eq!(u64::from_str_radix(ignored.trim(), 16).expect("a mask") >> 12 & 1, 1, "{ignored}");
         let crashes = script(ground.path(), "crashes", &format!("[ \"$2\" = --check ] && printf '{}'", FORM.escape_default()));
         assert_eq!(ask(&ground, &crashes).await, None);
@@ -186,7 +186,7 @@ fn a_program_that_cannot_take_over_changes_nothing_and_one_that_crashes_ends_no_
             async_io::Timer::after(Duration::from_millis(5)).await;
         }
         assert!(lives(task));
-        // The task is not a child of the new runner. Linux before 6.15 does not tell how such a process has ended.
+        // The task is not a child of the new runner. Linux before 6.15 does not report how such a process has ended.
         assert!([Exit::Signal(15), Exit::Unknown].contains(&rig.stop(1, 15, 5_000).await));
     });
 }
@@ -196,7 +196,7 @@ fn discod_runner_renew_replaces_the_program_of_the_runner() {
     on_a_node(async |rig, ground| {
         let newer = ground.path().join("discod");
         fs::copy(DISCOD, &newer).expect("there is room");
-        // Another digest makes it another program.
+        // Append some bytes, so that the copy has another digest and the runner treats it as a different program.
         OpenOptions::new().append(true).open(&newer).and_then(|mut file| file.write_all(b"newer")).expect("the file was just created");
         rig.start(shell(1, "exec sleep 1000")).await;
         let socket = ground.path().join("tasks").join(wire::SOCKET);

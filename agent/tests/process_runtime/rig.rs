@@ -1,4 +1,5 @@
-//! Helpers for tests of the runtime: start it on a temporary folder, send it calls, and wait for its events.
+//! Helpers for tests of the runtime, which is the daemon's interface to the runner. The helpers start the runtime in a temporary folder,
+//! send it calls, and wait for its events.
 
 use crate::common::{self, BOUND, until};
 use agent::{
@@ -41,12 +42,12 @@ pub struct Rig {
     pub logs: PathBuf,
 }
 
-/// Where the runner of a node in `folder` is.
+/// Returns the paths that the runner uses for a node in `folder`.
 pub fn place(folder: &Path) -> Place {
     Place { tasks: folder.join("tasks"), logs: folder.join("logs"), program: env!("CARGO_BIN_EXE_discod").into(), service: None }
 }
 
-/// A node id that no other test uses, also not in another test process.
+/// A node id that no other test uses, not even in another test process.
 pub fn fresh_node() -> NodeId {
     static NEXT: AtomicU64 = AtomicU64::new(1);
     NodeId(u64::from(std::process::id()) << 32 | NEXT.fetch_add(1, Ordering::Relaxed))
@@ -140,7 +141,7 @@ pub fn on_a_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     on_the_node(test);
 }
 
-/// Runs a test while no other test of this program has a node.
+/// Runs a test alone: no other test in this program runs `on_a_node` at the same time.
 pub fn alone_on_a_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     let _alone = ALONE.write().unwrap_or_else(PoisonError::into_inner);
     on_the_node(test);
@@ -155,7 +156,7 @@ fn on_the_node(test: impl AsyncFnOnce(Rig, &Ground)) {
     });
 }
 
-/// The folder of a node. When this value is dropped, all processes of the node end, even if the test has failed.
+/// The folder of a node. Dropping this value ends all of the node's processes, even if the test has failed.
 pub struct Ground(tempfile::TempDir);
 
 impl Ground {

@@ -1,4 +1,4 @@
-//! The test cloud, with the functions that the tests of the AWS provider need.
+//! Helpers for the tests of the AWS provider. These tests use a test cloud: the AWS simulator moto, behind a proxy that can inject faults.
 
 use crate::running::Running;
 use sigv4_ec2::{Client, Credentials, Filter};
@@ -15,7 +15,7 @@ impl Cloud {
         self.client_at("AWS_ENDPOINT_URL_EC2", user)
     }
 
-    /// A client with the keys that a machine with this role gets.
+    /// A client with the keys that AWS gives to a machine with this role.
     pub fn client_of_role(&self, role: &str) -> Client {
         let keys = self.0.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#));
         let keys: serde_json::Value = serde_json::from_str(&keys).expect("the answer is JSON");
@@ -41,7 +41,7 @@ impl Cloud {
         self.0.order("POST", "/settings", order);
     }
 
-    /// Number of instances that EC2 would bill. Asks moto directly, because the proxy shows changes late.
+    /// Number of instances that EC2 would bill. Asks moto directly, because the proxy may delay changes, as the real EC2 does.
     pub fn billed(&self, cluster: &str) -> usize {
         let direct = self.client_at("CLOUD_MOTO", "ADMIN");
         let found = direct.describe_instances(&[], &[Filter::tag("disco:cluster-id", cluster)]).expect("moto answers");

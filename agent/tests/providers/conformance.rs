@@ -1,4 +1,4 @@
-//! Tests the promises that every provider keeps. `drivers/provider/mod.rs` describes them.
+//! Tests the guarantees that every provider must give. `drivers/provider/mod.rs` describes them.
 
 use agent::{
     drivers::provider::{FirstLaunch, Provider, ProviderError, carry_out, first_operation},
@@ -13,29 +13,29 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit until a change becomes visible.
+/// How long to wait for a change to become visible.
 const BOUND: Duration = Duration::from_secs(200);
 
 /// The environment in which a provider is tested, for one cluster.
 pub trait Stage: Sync {
-    /// A new provider that remembers nothing, like that of the next leader.
+    /// Returns a new provider object with no cached state, as a newly elected leader would have.
     fn provider(&self) -> Box<dyn Provider>;
 
-    /// Returns the same request for the same ordinal.
+    /// Returns a launch request. The same ordinal always gives the same request.
     fn request(&self, ordinal: u32) -> LaunchRequest;
 
     fn first(&self) -> FirstLaunch {
         FirstLaunch::default()
     }
 
-    /// Number of machines that cost money now, as the provider would bill them.
+    /// The number of machines that the provider would bill for right now.
     fn billed(&self) -> usize;
 
-    /// Makes the next launch succeed, but lose its answer.
+    /// Arranges that the next launch succeeds but its answer is lost.
     fn lose_next_answer(&self);
 }
 
-/// Tests all promises, each in a new environment.
+/// Tests all guarantees, each in a new environment.
 pub fn hold_to_it<S: Stage>(stage: impl Fn() -> S) {
     if !stage().provider().capabilities().launches {
         return unsupported_calls_fail_permanently(&stage());
@@ -78,7 +78,7 @@ pub fn a_launch_whose_answer_was_lost_can_be_repeated(stage: &impl Stage) {
     stage.lose_next_answer();
     let request = stage.request(2);
     let mut launched = None;
-    // The leader repeats a launch that got no answer.
+    // Repeat the launch until it is answered, as the leader does.
     until("the launch is answered", || {
         launched = stage.provider().launch(&request).ok();
         launched.is_some()
@@ -149,8 +149,8 @@ fn a_terminated_instance_cannot_be_started(stage: &impl Stage) {
     assert_eq!(stage.billed(), 0, "a finished operation must not launch another instance");
 }
 
-/// For a provider whose machines exist already. Such a provider lists the machines, and refuses all other requests with a permanent error,
-/// so that the leader does not repeat them.
+/// Tests a provider that cannot launch machines and only uses existing ones. Such a provider lists the machines, and refuses all other
+/// requests with a permanent error, so that the leader does not repeat them.
 fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     let provider = stage.provider();
     assert!(matches!(provider.launch_first(&stage.first()), Err(ProviderError::Unsupported { .. })));
@@ -175,7 +175,7 @@ fn unsupported_calls_fail_permanently(stage: &impl Stage) {
     assert_eq!(
         carry_out(&*provider, &ProviderCall::Terminate { id: format!("{id}7") }),
         Provided::Done,
-        "terminating an instance that no longer exists succeeds"
+        "terminating a nonexistent instance must succeed"
     );
     assert_eq!(provider.drift(&BTreeMap::new()).expect("the provider answers"), []);
     is(stage, &id, InstanceState::Running);
@@ -193,7 +193,7 @@ fn an_unknown_instance_is_named_in_the_error(stage: &impl Stage) {
     assert_eq!(
         carry_out(&*stage.provider(), &ProviderCall::Terminate { id: other }),
         Provided::Done,
-        "terminating an instance that no longer exists succeeds"
+        "terminating a nonexistent instance must succeed"
     );
     until("one instance is billed", || stage.billed() == 1);
 }

@@ -1,5 +1,5 @@
-//! Tests what only the local provider does. A shell script replaces `discod`: it detaches, waits until its process is recorded, notes that
-//! it started, and sleeps.
+//! Tests behaviour that is specific to the local provider. A shell script stands in for `discod`: it detaches, waits until the provider has
+//! recorded its pid, appends the pid to the file `started`, and sleeps.
 
 use crate::conformance::{self, Stage};
 use agent::{
@@ -24,7 +24,7 @@ use std::{
 const CLUSTER: ClusterId = ClusterId(0x0123_4567_89ab_cdef);
 const LAUNCHER: &str = "LOCAL_PROVIDER_LAUNCHER";
 
-/// A project folder. Its instances end when it is dropped.
+/// A project folder. Dropping this value terminates the project's instances.
 struct Project {
     folder: tempfile::TempDir,
 }
@@ -34,10 +34,10 @@ impl Project {
         Project::with_task("exec sleep 1000")
     }
 
-    /// `task` is the shell command that the script runs when its process has been recorded.
+    /// `task` is the shell command that the script runs once the provider has recorded its pid.
     fn with_task(task: &str) -> Project {
         let folder = tempfile::tempdir().expect("a temporary folder");
-        // In the background, sh connects stdin to /dev/null. So the script passes its stdin on as file descriptor 3.
+        // sh redirects the stdin of a background job to /dev/null. So the script passes its own stdin to the job as file descriptor 3.
         let script = format!(
             "#!/bin/sh\n[ \"$1 $2 $3\" = '--detach --await-record --config' ] || exit 9\n[ -r \"$4\" ] || exit 8\nexec 3<&0\n\
              (read go <&3 || exit 0; exec 3<&-; cd {}; exec sh -c 'echo $$ >>started; {task}') >/dev/null &\necho $!\n",
@@ -142,7 +142,7 @@ fn the_first_instance_originates_and_the_others_join() {
         assert_eq!(config["cluster_id"].as_str(), Some("0123456789abcdef"));
     }
     let mode = fs::metadata(project.instance("i-2").join("disco.toml")).expect("the file exists").permissions().mode();
-    assert_eq!(mode & 0o777, 0o600, "the file contains a token");
+    assert_eq!(mode & 0o777, 0o600, "the file must be private, because it contains a token");
     assert_eq!(states(&project), [("i-1".into(), InstanceState::Running), ("i-2".into(), InstanceState::Running)]);
 }
 
@@ -158,7 +158,7 @@ fn repeating_a_call_changes_nothing() {
 
     let other = LaunchRequest { operation: OperationId { index: 99, ..request(2).operation }, ..request(2) };
     let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(other)) else {
-        panic!("another operation cannot use the same ordinal")
+        panic!("another operation must not reuse the ordinal")
     };
     assert!(why.contains("i-2") && why.contains(&request(2).operation.to_string()), "{why}");
 
@@ -176,7 +176,7 @@ fn repeating_a_call_changes_nothing() {
     }
     assert_eq!(project.alive(), [0u32; 0]);
     let Provided::Failed { why, final_: true } = carry_out(&provider, &ProviderCall::Launch(request(2))) else {
-        panic!("a terminated instance cannot be started")
+        panic!("launching a terminated instance must fail permanently")
     };
     assert!(why.contains("terminated"), "{why}");
     provider.terminate("i-77").expect("terminating an unknown instance succeeds");
@@ -215,8 +215,8 @@ fn a_call_completes_the_work_of_a_killed_one() {
     provider.launch(&request(2)).expect("a folder without a process gets one");
     assert_eq!(states(&project), [("i-2".into(), InstanceState::Running)]);
 
-    // Simulate a termination that was killed after it had marked the instance. The provider must refuse launches, and another termination
-    // must finish the work.
+    // Simulate a `terminate` call that was killed after it had marked the instance as terminated. The provider must refuse launches, and a
+    // second `terminate` must finish the work.
     fs::write(project.root().join("instances/i-2.terminated"), request(2).operation.to_string()).expect("the file can be written");
     provider.launch(&request(2)).expect_err("a terminated instance cannot be launched");
     provider.start("i-2").expect_err("a terminated instance cannot be started");
@@ -244,8 +244,8 @@ fn a_pid_that_another_process_has_now_is_not_killed() {
     }
     assert!(bystander.0.try_wait().expect("this test started the process").is_none(), "another process was killed");
 
-    // The leader can get the process id of an instance that has ended. The provider must not mistake the leader's process for this
-    // instance.
+    // The kernel may reuse the process id of an ended instance for the leader's own process. The provider must not mistake the leader's
+    // process for this instance.
     let us = ProcessRecord::of(std::process::id()).expect("/proc works").expect("this process exists");
     assert!(us.is_ours());
     ProcessRecord { started: us.started - 1, ..us }.write(&project.instance("i-2").join("pid")).expect("the file can be written");
@@ -283,7 +283,7 @@ fn a_program_that_fails_is_reported_with_the_path_of_its_log() {
     fs::write(project.folder.path().join("stand-in"), "#!/bin/sh\necho 'unknown key `nam`' >&2\nexit 2\n")
         .expect("the file can be written");
     let Provided::Failed { why, final_: false } = carry_out(&project.provider(), &ProviderCall::Launch(request(3))) else {
-        panic!("the program fails")
+        panic!("expected a temporary failure")
     };
     assert!(why.contains("i-3/discod") && why.contains("discod.log"), "{why}");
     let log = fs::read_to_string(project.instance("i-3").join("discod.log")).expect("the file can be read");
@@ -303,7 +303,7 @@ fn a_log_that_grew_too_large_keeps_its_newest_half() {
     assert!(kept.len() <= 512 * 1024 && kept.starts_with("line ") && lines.ends_with(&kept), "{} bytes", kept.len());
 }
 
-/// The code of the process that the next test kills. When it runs as a normal test, it does nothing.
+/// The entry point of the child process that the next test kills. Does nothing when run as a normal test.
 #[test]
 fn launcher() {
     let Ok(folder) = env::var(LAUNCHER) else { return };
@@ -373,7 +373,7 @@ impl Stage for LocalStage {
     }
 
     fn lose_next_answer(&self) {
-        // There is no network that could lose an answer. Ignoring the answer has the same effect.
+        // There is no network that could lose an answer. So launch the instance and ignore the answer, which has the same effect.
         let _ = self.provider().launch(&self.request(2));
     }
 }

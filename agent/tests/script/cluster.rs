@@ -1,4 +1,5 @@
-//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and what is called later.
+//! Tests cluster.js as a node runs it: what configure() declares, which functions work in which phase, and how the node later calls the
+//! script's functions.
 
 use std::time::Duration;
 
@@ -20,7 +21,7 @@ fn host(source: &str) -> ScriptHost {
     ScriptHost::for_cluster(options(memory(&[("cluster.js", &format!("{INIT}{source}"))])))
 }
 
-/// The error message for a configure() that consists of these statements. They begin in line 3.
+/// Runs a configure() that consists of these statements, and returns its error message. The statements begin on line 3 of the script.
 fn configure_fails(statements: &str) -> String {
     let source = format!("export async function configure(cluster) {{\n  {statements}\n}}");
     smol::block_on(host(&source).configure(&Session::default())).expect_err(statements).in_words()
@@ -81,7 +82,7 @@ fn configure_may_read_the_cluster_and_may_be_missing() {
     let (_, declared) = smol::block_on(host(source).configure(&session)).expect("the script succeeds");
     assert_eq!(declared.declaration.keys["seen"], "yes");
     assert_eq!(session.operations(), ["key.get", "cluster.nodes"]);
-    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is no error");
+    let (_, declared) = smol::block_on(host("").configure(&Session::default())).expect("a missing configure() is not an error");
     assert!(declared.declaration.services.is_empty() && declared.registrations.is_empty());
 }
 
@@ -123,7 +124,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
         ("cluster.service('web', 'x');", "TypeError: a service's spec must be an object like { command: [\"…\"] }, not \"x\""),
         (
             "cluster.service('a', { command: ['x'] }); cluster.service('a', { command: ['y'] });",
-            "cluster.js:3:60: in configure(): Error: service `a` is declared twice, and not the same way",
+            "cluster.js:3:60: in configure(): Error: service `a` is declared twice with different specs",
         ),
         (
             "await cluster.scale(3);",
@@ -157,7 +158,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
             "for (const file of ['a.yaml', 'b.yaml']) cluster.stack({ stack: 'blog', file, services: {}, networks: {} });",
             "Error: a.yaml and b.yaml are both the stack `blog`: give one of them another `name`",
         ),
-        ("cluster.volume('a', { disk: '1GiB' });", "`disk`"),
+        ("cluster.volume('a', { disk: '1MiB' });", "`disk` must be a whole number of GiB"),
         ("cluster.link('a', 'b');", "Error: cluster.link() is not available yet in this version"),
         ("secret();", "TypeError: secret()'s name must be a string, not undefined"),
         ("cluster.service('a', { command: ['x'], files: { '/a': secret('a') } });", "service `a`: `files` needs `image`"),
@@ -204,7 +205,7 @@ fn after_configure_every_call_takes_effect_at_once() {
         let mut host = host(source);
         host.configure(&session).await.expect("the script succeeds");
         host.hook("leader", json!({ "id": "0a", "name": "n1" }), &session).await.expect("the script succeeds");
-        host.hook("follower", Value::Null, &session).await.expect("a missing function is no error");
+        host.hook("follower", Value::Null, &session).await.expect("a missing function is allowed");
         host.registered(0, Value::Null, &session).await.expect("the script succeeds");
     });
     assert_eq!(session.operations(), ["cluster.scale", "service.set", "service.scale", "service.restart", "key.set", "every.stop"]);
@@ -268,7 +269,8 @@ fn registered_functions_are_found_again_after_the_executor_has_ended() {
 
 #[test]
 fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
-    // configure() calls every() only if the cluster has no leader. So it registers different functions when it runs with the second host.
+    // configure() calls every() only if the cluster has no leader. Only the session `second` reports a leader, so configure() registers
+    // different functions with that session.
     let source = "export async function configure(cluster) {\n  if ((await cluster.leader()) === null) every('1s', () => {});\n  cluster.on('leader', () => {});\n}";
     let (first, second) = (Session::default(), Session { leader: Some("n1"), ..Session::default() });
     smol::block_on(async {
@@ -277,7 +279,7 @@ fn a_script_that_registers_other_functions_the_second_time_gets_an_error() {
         host.stop();
         let error = host.registered(1, Value::Null, &second).await.expect_err("function 1 differs from the registered one").in_words();
         assert!(
-            error.starts_with("cluster.js: configure() failed: it registers other functions than the last time (every, on)"),
+            error.starts_with("cluster.js: configure() failed: it registered different functions than last time (every, on)"),
             "{error}"
         );
         host.registered(1, Value::Null, &first).await.expect("the same registration succeeds");

@@ -1,4 +1,4 @@
-//! Harmful scripts: each is stopped with a clear message, and the next script still works.
+//! Tests harmful scripts. Each must be stopped with a clear message, and the next script must still work.
 
 use std::time::{Duration, Instant};
 
@@ -12,7 +12,7 @@ fn impatient() -> Limits {
     Limits { busy: Duration::from_millis(700), ..Limits::default() }
 }
 
-/// Limits with much CPU time, so that a script reaches the memory limit first, also on a slow machine.
+/// Limits that allow a lot of CPU time, so that a script reaches the memory limit first, even on a slow machine.
 fn patient() -> Limits {
     Limits { busy: Duration::from_secs(600), total: Duration::from_secs(600), ..Limits::default() }
 }
@@ -62,7 +62,7 @@ fn init_has_a_deadline_and_bootstrap_has_none() {
     let source =
         "export async function init() { await delay(600000); } export async function bootstrap() { return await delay(2000) > 0; }";
     let mut options = options(memory(&[("client.js", source)]));
-    // The same limit applies to loading the script.
+    // This limit also applies to loading the script, so it must not be too short.
     options.limits.init = Duration::from_millis(1500);
     let session = Session::default();
     smol::block_on(async {
@@ -94,7 +94,7 @@ fn a_script_with_too_much_memory_is_stopped_with_the_reason() {
     assert!(buffer.contains("RangeError"), "{buffer}");
     let deep = seen_within(Limits::default(), &body("eval('('.repeat(100000) + ')'.repeat(100000))"));
     assert!(deep.contains("nested too deeply"), "{deep}");
-    // 40 MiB are allowed.
+    // A string of 40 MiB must still fit within the limit.
     assert_eq!(returns("return 'x'.repeat(1024).repeat(40 * 1024).length"), json!(40 * 1024 * 1024));
 }
 
@@ -110,7 +110,7 @@ fn ten_thousand_lines_a_second_become_two_hundred_and_a_count() {
         .sum();
     let shown = lines.iter().filter(|line| line.starts_with("log: line ")).count();
     assert_eq!(shown as u64 + dropped, 10_000);
-    // Each second that began allows 200 lines. How many seconds there are depends on the machine.
+    // The script may print 200 lines in each full or partial second. The script's running time depends on the machine.
     let most = 200 * (began.elapsed().as_secs() as usize + 1);
     assert!((200..=most).contains(&shown), "{shown} of at most {most}");
 }
@@ -133,7 +133,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
             .to_string();
         assert_eq!(error, "client.js: bootstrap(): another process or the kernel killed the script executor (signal 9)");
         assert_eq!(host.call("bootstrap", vec![Arg::Json(json!(false))], &session).await.expect("a new executor starts"), json!("done"));
-        // The host drops a call before the call has finished. This must not affect the next call.
+        // Cancel a call by dropping it before it finishes. The next call must still work.
         let given_up = async {
             futures_lite::future::yield_now().await;
             Ok(json!("given up"))
@@ -148,7 +148,7 @@ fn an_executor_killed_from_outside_is_named_and_the_next_one_runs() {
 
 #[test]
 fn the_executor_and_its_programs_end_with_their_parent() {
-    // This test starts itself again as the parent process that it will kill.
+    // This test runs a second copy of itself. That copy becomes the executor's parent process, and the test then kills the copy.
     if std::env::var_os("SCRIPT_TEST_PARENT").is_some() {
         let source = "export async function bootstrap() { run('sleep', ['600']); console.log('started'); for (;;) {} }";
         let mut options = options(memory(&[("client.js", source)]));

@@ -1,4 +1,4 @@
-//! Tests the functions with which scripts reach other programs: `fetch` with real sockets, `run` with real programs, and their limits.
+//! Tests `fetch` and `run`, which let scripts reach other programs, and their limits. The tests use real sockets and real programs.
 
 use std::{
     future::Future,
@@ -157,7 +157,7 @@ fn run_gives_output_and_status_within_its_bounds() {
         ("await run('/none/such');", Err("Error: cannot run `/none/such`: No such file or directory (os error 2)\n    at bootstrap")),
         ("await run('true', 'all');", Err("TypeError: run()'s arguments must be a list of strings, not \"all\"")),
         ("await run('true', [], { shell: true });", Err("TypeError: run() has no option `shell` (it knows stdin, timeout, cwd)")),
-        // The script's address space is limited, the program's is not. When memory runs out, the kernel kills the program first.
+        // The limit on the script's address space does not apply to the program. When memory runs out, the kernel kills the program first.
         ("return (await run('sh', ['-c', 'ulimit -v; cat /proc/self/oom_score_adj'])).stdout;", Ok(json!("unlimited\n1000\n"))),
         // Programs do not inherit the executor's socket.
         ("return (await run('ls', ['/proc/self/fd'])).stdout;", Ok(json!("0\n1\n2\n3\n"))),
@@ -178,8 +178,7 @@ fn background_processes_of_a_program_end_with_it() {
     )]);
 }
 
-/// The daemon reads its signals from a file descriptor, and must block them for this purpose. Programs must not inherit the blocked
-/// signals.
+/// The daemon blocks signals so that it can read them from a file descriptor. Programs must not inherit this signal mask.
 #[test]
 fn a_program_gets_the_signals_that_this_process_blocks() {
     let _signals = syscall::signals(&[syscall::SIGTERM, syscall::SIGHUP]).expect("signals can be blocked");
@@ -190,7 +189,7 @@ fn a_program_gets_the_signals_that_this_process_blocks() {
 fn no_more_programs_run_at_once_than_allowed() {
     let limits = Limits { commands_max: 2, ..Limits::default() };
     let folder = tempfile::tempdir().expect("a temporary folder");
-    // Each program creates a file in this folder while it runs, and counts the files.
+    // Each program keeps a file in this folder while it runs, and counts the files there.
     let statements = format!(
         r#"const count = ': > "$0/$$"; ls "$0" | wc -l; rm "$0/$$"';
            const all = await Promise.all(Array.from({{ length: 12 }}, () => run("sh", ["-c", count, {:?}])));

@@ -1,4 +1,4 @@
-//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use this file for completion.
+//! Checks that `docs/disco.d.ts` declares exactly the names that scripts can use. Editors use those declarations for completion.
 
 use std::{collections::BTreeSet, future::Future, path::PathBuf, pin::Pin};
 
@@ -7,7 +7,8 @@ use serde_json::Value;
 
 const TYPES: &str = include_str!("../../../docs/disco.d.ts");
 
-/// Names that exist only to give a clear error (see cluster.rs and mistakes.rs). The types do not declare them.
+/// Names that exist only to give a clear error when a script uses them (see cluster.rs and mistakes.rs). `disco.d.ts` does not declare
+/// these names.
 const REFUSED: [&str; 2] = ["Cluster.link", "FileStorage"];
 
 const INIT: &str = "export function init() { return new Cluster({ name: 'c', provider: new Provider.Local({ name: 'l' }) }); }\n";
@@ -56,7 +57,7 @@ fn bound() -> BTreeSet<String> {
     serde_json::from_str(&list).expect("a list of names")
 }
 
-/// The same names, as the types declare them.
+/// The names that `disco.d.ts` declares, in the same form as the result of `bound`.
 fn declared() -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut inside: Option<String> = None;
@@ -86,7 +87,7 @@ fn declared() -> BTreeSet<String> {
 fn the_types_declare_exactly_what_the_bindings_have() {
     let refused = |name: &String| !REFUSED.iter().any(|r| name == r || name.strip_prefix(r).is_some_and(|rest| rest.starts_with('.')));
     let (bound, declared) = (bound(), declared());
-    assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "the types were read: {declared:?}");
+    assert!(declared.contains("Cluster.scale") && declared.contains("Key.set") && declared.len() > 30, "names are missing: {declared:?}");
     for name in REFUSED {
         assert!(bound.contains(name) && !declared.contains(name), "{name} exists only to be refused, so the types must not declare it");
     }

@@ -1,27 +1,29 @@
-//! Finds modules that import each other in a circle.
+//! Finds import cycles ("circles") between modules.
 //!
-//! The search compares the modules that are in the same folder. A folder counts as one module with everything in it, so folders cannot
-//! import each other either. The folder's own file (`mod.rs`) and the modules in the folder may import each other: that is no circle.
+//! The search looks at imports between sibling modules. A folder and everything in it count as one module, so two folders that
+//! import each other are a circle, too. The folder's own file (`mod.rs`) and the modules in the folder may import each other: this is not
+//! reported as a circle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 type Path = Vec<String>;
 
-/// Longest chain of re-exports that is followed.
+/// The search follows at most this many re-exports in a row.
 const EXPORTS_MAX: usize = 8;
 
-/// The words before the name of an item.
+/// The keywords that introduce an item's name.
 const ITEMS: [&str; 9] = ["const", "enum", "fn", "mod", "static", "struct", "trait", "type", "union"];
 
-/// The modules of one crate by their paths. The crate's root module has an empty path.
+/// The modules of one crate, keyed by path. The crate's root module has an empty path.
 #[derive(Default)]
 pub struct Modules(BTreeMap<Path, Module>);
 
 #[derive(Default)]
 struct Module {
-    /// The names of the module's items. Also contains the names of methods, which no path from outside begins with.
+    /// The names of the module's items. The set also contains the names of methods. That is harmless, because a path in another module
+    /// never begins with a method's name.
     items: BTreeSet<String>,
-    /// The names that its `use` lines bring in, and what they mean.
+    /// For each name that the module imports with `use`, the path that it refers to.
     imports: BTreeMap<String, Path>,
     /// The modules from which `use module::*` brings in all names.
     globs: BTreeSet<Path>,
@@ -29,11 +31,12 @@ struct Module {
     uses: BTreeSet<Path>,
 }
 
-/// For each module, the modules beside it that it uses, each with an example: `drivers/peers uses crate::drivers::api::logs`.
+/// Maps each module to the sibling modules that it uses. Each dependency has one example, such as
+/// `drivers/peers uses crate::drivers::api::logs`.
 type Graph = BTreeMap<String, BTreeMap<String, String>>;
 
 impl Modules {
-    /// `file` is the name below `src/`. `code` has no comments and no tests.
+    /// Adds a source file. `file` is its path relative to `src/`. `code` must contain no comments and no tests.
     pub fn add(&mut self, file: &str, code: &str) {
         let mut path: Path = file.trim_end_matches(".rs").split('/').map(str::to_owned).collect();
         if path.last().is_some_and(|name| ["mod", "lib", "main"].contains(&name.as_str())) {
@@ -45,7 +48,7 @@ impl Modules {
         let mut before = "";
         while let Some((first, after)) = rest.split_first() {
             rest = after;
-            // `use<'a>` in a type names lifetimes.
+            // In a type, `use<'a>` lists lifetimes and is not an import.
             if *first == "use" && after.first() != Some(&"<") {
                 let mut found = Vec::new();
                 rest = read_tree(after, &[], &mut found);
@@ -60,7 +63,7 @@ impl Modules {
                     path.push((*name).to_owned());
                     rest = after;
                 }
-                // A single name is an item of this module, or a `use` line brings it in.
+                // Skip single names: they are either defined in this module or imported by a `use` line.
                 if path.len() > 1 {
                     module.uses.insert(path);
                 }
@@ -74,7 +77,8 @@ impl Modules {
         let mut found = Vec::new();
         for (folder, graph) in self.graphs() {
             for start in graph.keys() {
-                // The search finds a circle once for each of its members, so report only one of these results.
+                // The search finds a circle once for each of its members, so report only the result that starts at the member with the
+                // smallest name.
                 let Some(circle) = circle(&graph, start).filter(|circle| circle.iter().min() == Some(&start)) else { continue };
                 let after = circle.iter().cycle().skip(1);
                 let lines: Vec<&str> = circle.iter().zip(after).map(|(from, to)| graph[*from][*to].as_str()).collect();
@@ -84,7 +88,7 @@ impl Modules {
         found
     }
 
-    /// For each folder, which of its parts use which others.
+    /// Returns one graph for each folder, with the dependencies between the modules in that folder.
     fn graphs(&self) -> BTreeMap<Path, Graph> {
         let mut graphs: BTreeMap<Path, Graph> = BTreeMap::new();
         for (from, module) in &self.0 {
@@ -101,7 +105,8 @@ impl Modules {
         graphs
     }
 
-    /// The module that defines `path`, as the module `from` names it. `None` if that is in another crate.
+    /// Resolves `path` as it appears in the module `from`. Returns the module that defines the item, or `None` if the definition is in
+    /// another crate.
     fn resolve(&self, from: &[String], path: &[String], exports: usize) -> Option<Path> {
         let mut at = from.to_vec();
         let mut names = path;
@@ -122,7 +127,7 @@ impl Modules {
                 continue;
             }
             at.pop();
-            // If a folder's file only re-exports a name, the name belongs to the module that defines it.
+            // If a folder's `mod.rs` merely re-exports a name, the name belongs to the module that defines it.
             return Some(self.resolve_import(&at, &names[index..], exports).unwrap_or(at));
         }
         Some(at)
@@ -147,7 +152,7 @@ impl Modules {
 }
 
 impl Module {
-    /// `name`: what the `use` line calls it, or `*` for all names of a module.
+    /// Records an import of `path`. `name` is the name under which the `use` line imports the path, or `*` for a glob import.
     fn import(&mut self, name: String, mut path: Path) {
         if name == "*" {
             path.pop();
@@ -245,7 +250,7 @@ fn a_circle_is_found_however_it_is_written() {
     assert_eq!(circles(&[("lib.rs", "mod top; mod low; use top::Top;"), ("top.rs", "use crate::{low::Low};"), below]), [""; 0]);
     let back = ("low.rs", "fn up() { crate::top::call::<u8>() }");
     assert_eq!(circles(&[("top.rs", "use super::low as l;"), back]), [": low uses crate::top::call, top uses super::low"]);
-    // A circle over three modules, one of which is used through a re-export in its folder's file.
+    // A circle of three modules. One of them is imported through a re-export in `mod.rs`.
     let files = [
         ("net/mod.rs", "pub use wire::{self, Frame};"),
         ("net/wire.rs", "use crate::disk::{File as F, Folder};"),
@@ -255,14 +260,14 @@ fn a_circle_is_found_however_it_is_written() {
     ];
     assert_eq!(circles(&files), [": clock/tick uses crate::net::Frame, net/wire uses crate::disk::File, disk uses crate::clock"]);
     assert_eq!(circles(&files[..4]), [""; 0]);
-    // A path in the code begins with an imported folder.
+    // A circle through a path in a function body. The path begins with the name of an imported folder.
     let files = [
         ("net/mod.rs", "mod api; mod wire;"),
         ("net/api.rs", "use super::wire;"),
         ("net/wire.rs", "use crate::net; fn up() { Vec::<u8>::new(); net::api::call() }"),
     ];
     assert_eq!(circles(&files), ["net: net/api uses super::wire, net/wire uses net::api::call"]);
-    // The folder's file re-exports all names of two modules, and one of these defines the name.
+    // `mod.rs` re-exports everything from two modules, and one of those modules defines the imported name.
     let files = [
         ("net/mod.rs", "pub use wire::*; pub use api::*;"),
         ("net/api.rs", "use super::links; pub struct Api;"),

@@ -1,7 +1,7 @@
-//! Checks the rules for this repository's source code that a program can check.
+//! Checks this repository's coding rules, as far as a program can check them.
 //!
-//! The rules are about imports between folders, `unsafe`, libraries, the length and the beginning of files, and the code map.
-//! Each test lists everything that breaks its rule, so that one run shows all of it.
+//! The rules cover imports between folders, `unsafe`, libraries, file lengths, file headers, and the code map. Each test lists everything
+//! that breaks its rule, so that one run shows all violations.
 
 mod circles;
 
@@ -18,17 +18,18 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
 /// Maximum number of lines in a file. A longer file has more than one purpose and should be split.
 const LINES_MAX: usize = 500;
 
-/// One source file, its path relative to the top.
+/// One source file. Its path is relative to the root of the repository.
 struct Source {
     path: String,
     text: String,
 }
 
 impl Source {
-    /// Lines of code with their numbers. Leaves out comments, and the tests at the end of a file.
+    /// Returns the lines of code with their line numbers. Skips comments, and also the tests at the end of the file.
     fn code(&self) -> impl Iterator<Item = (usize, &str)> {
         let lines: Vec<&str> = self.text.lines().collect();
-        // `#[cfg(test)] mod tests;`, which names a file with tests, may stand above the code. Such a line is not the end of the code.
+        // The code ends at an inline test module. It does not end at `#[cfg(test)] mod tests;`, because that line only names a file with
+        // tests and may appear above the code.
         let is_end = |two: &[&str]| two[0].starts_with("#[cfg(test)]") && two[1].ends_with('{');
         let end = lines.windows(2).position(is_end).unwrap_or(lines.len());
         lines.into_iter().take(end).enumerate().map(|(index, line)| (index + 1, without_comment(line)))
@@ -44,11 +45,12 @@ impl Source {
 }
 
 fn without_comment(line: &str) -> &str {
-    // A `//` in a string belongs to an address (`https://`). No rule applies to the text after it.
+    // This also cuts a line at a `//` inside a string. That is harmless: such a string is a URL (`https://`), and no rule applies to the
+    // rest of a URL.
     line.find("//").map_or(line, |at| &line[..at])
 }
 
-/// Leaves out string literals: names in other formats and protocols may be like ours.
+/// Leaves out string literals, because they may contain a name from another format or protocol that happens to match a banned Rust name.
 fn without_texts(line: &str) -> String {
     line.split('"').step_by(2).collect::<Vec<_>>().join("\"\"")
 }
@@ -93,7 +95,7 @@ fn has_word(line: &str, word: &str) -> bool {
     })
 }
 
-/// Lines of code in `folders`, but not in `except`, that contain one of `words`.
+/// Returns the lines of code that contain one of `words`. Searches the files in `folders`, and skips the files in `except`.
 fn uses(folders: &[&str], except: &[&str], words: &[&str]) -> Vec<String> {
     let mut found = Vec::new();
     for source in sources() {
@@ -182,7 +184,7 @@ fn no_modules_import_each_other_in_a_circle() {
         crates.entry(format!("{package}/src/")).or_default().add(file, &code.join("\n"));
     }
     let circles = crates.iter().flat_map(|(name, modules)| modules.circles().into_iter().map(move |circle| format!("{name}{circle}")));
-    assert_none("modules import each other; move what both need below them", circles.collect());
+    assert_none("modules import each other; move the shared code into a module that both can import", circles.collect());
 }
 
 #[test]
@@ -200,14 +202,14 @@ fn each_library_is_used_in_one_place() {
     for (rule, home, words) in rules {
         assert_none(rule, uses(&["agent/src/", "agent/core/src/", "ctl/src/"], &[home, &["ctl/src/"][..]].concat(), words));
     }
-    assert_none("ctl may not use Boa, redb and raft-rs directly", uses(&["ctl/src/"], &[], &["boa_engine", "use redb", "eraftpb"]));
+    assert_none("ctl may not use Boa, redb or raft-rs directly", uses(&["ctl/src/"], &[], &["boa_engine", "use redb", "eraftpb"]));
 }
 
 #[test]
 fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
     let mut broken = Vec::new();
     for source in sources() {
-        // This file has to contain the word.
+        // Skip this file, because it has to contain the keyword that the test searches for.
         if source.path == "agent/tests/tidy/main.rs" {
             continue;
         }
@@ -227,7 +229,7 @@ fn unsafe_code_is_in_one_folder_and_each_block_has_a_safety_comment() {
             broken.push(format!("{}: allows unsafe code", source.path));
         }
     }
-    assert_none("unsafe only in drivers/syscall/, each with a SAFETY sentence", broken);
+    assert_none("unsafe code must be in drivers/syscall/, and each block needs a SAFETY comment", broken);
 }
 
 #[test]
@@ -242,12 +244,12 @@ fn source_files_are_short_and_begin_with_their_purpose() {
             broken.push(format!("{}: does not begin with a `//!` comment, which says why the file exists", source.path));
         }
     }
-    assert_none("a source file has one purpose, and its first comment says which", broken);
+    assert_none("a source file must have one purpose, and its first comment must state it", broken);
 }
 
 #[test]
 fn there_are_no_todo_comments() {
-    // The words are joined here, so that the test does not find them in its own file.
+    // Each word is split in two, so that the test does not find it in its own file.
     let words = [["#[ign", "ore"], ["TO", "DO"], ["FIX", "ME"], ["allow(dead", "_code)"], ["unimpl", "emented!"], ["to", "do!("]]
         .map(|parts| parts.concat());
     let mut broken = Vec::new();
@@ -256,7 +258,7 @@ fn there_are_no_todo_comments() {
             broken.extend(words.iter().filter(|word| line.contains(*word)).map(|word| format!("{}:{}: {word}", source.path, index + 1)));
         }
     }
-    assert_none("no stub, no ignored test", broken);
+    assert_none("stubs and ignored tests are not allowed", broken);
 }
 
 #[test]
@@ -273,10 +275,10 @@ fn the_code_map_is_complete() {
         modules(&Path::new(ROOT).join(package).join("src"), &mut folders);
     }
     let missing: Vec<String> = folders.into_iter().filter(|folder| !map.contains(&format!("`{folder}`"))).collect();
-    assert_none("the code map does not name", missing);
+    assert_none("folders missing from the code map", missing);
 }
 
-/// Folders below a package's `src/`, as the code map names them: `drivers/store/`.
+/// Collects the folders below a package's `src/`, written as in the code map: `drivers/store/`.
 fn modules(source: &Path, into: &mut Vec<String>) {
     let mut files = Vec::new();
     collect(source, &mut |_| true, &mut files);
@@ -294,7 +296,7 @@ fn scripts_run_and_end_only_what_they_started() {
     let mut broken = Vec::new();
     let mut files = Vec::new();
     let is_script = |path: &Path| path.extension().is_none() || path.extension().is_some_and(|is| is == "sh");
-    // The folders in `scripts/images/` are file trees of images.
+    // The folders in `scripts/images/` are the file trees of container images, so the test skips them.
     let in_image = |path: &Path| path.strip_prefix(Path::new(ROOT).join("scripts/images")).is_ok_and(|path| path.components().count() > 1);
     collect(&Path::new(ROOT).join("scripts"), &mut |path| is_script(path) && !in_image(path), &mut files);
     files.push(Path::new(ROOT).join(".ci/run"));

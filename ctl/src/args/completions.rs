@@ -1,5 +1,5 @@
-//! Makes completion scripts for shells from the command table. They complete commands, flags, the values of flags that allow only some
-//! values, and the cluster's names of services, nodes and the like.
+//! Generates shell completion scripts from the command table. The scripts complete commands and flags, and a flag's value if the flag has a
+//! fixed list of choices. They also complete the names of the cluster's services, nodes and other objects.
 
 use super::table::{self, Shell, Spec};
 use std::collections::BTreeMap;
@@ -14,7 +14,7 @@ pub fn script(shell: Shell) -> String {
     }
 }
 
-/// For each beginning of a command, the words that may follow it: `"" -> init bootstrap …`, `"node" -> ls inspect rm`.
+/// Maps each command prefix to the words that may follow it: `"" -> init bootstrap …`, `"node" -> ls inspect rm`.
 fn next_words() -> BTreeMap<String, Vec<&'static str>> {
     let mut next: BTreeMap<String, Vec<&'static str>> = BTreeMap::new();
     for spec in table::commands() {
@@ -32,21 +32,21 @@ fn next_words() -> BTreeMap<String, Vec<&'static str>> {
 #[cfg(test)]
 pub const KINDS: [&str; 7] = ["services", "tasks", "nodes", "instances", "volumes", "images", "projects"];
 
-/// The kind of names that this operand takes, as `disco __names` lists them; `None`: `disco __names` cannot list them.
+/// Returns the argument that makes `disco __names` list the possible values of this operand, or `None` if there is no such list.
 fn kind_of(spec: &Spec, operand: &str) -> Option<&'static str> {
     match (spec.words, operand) {
         (_, "SERVICE" | "TARGET") => Some("services"),
         (_, "TASK") => Some("tasks"),
         (_, "NODE") => Some("nodes"),
         (_, "INSTANCE") => Some("instances"),
-        (["volume", "inspect" | "rm" | "move" | "backup" | "restore" | "password"], "NAME") => Some("volumes"),
+        (["volume", "inspect" | "rm" | "move" | "backup" | "copies" | "restore" | "password"], "NAME") => Some("volumes"),
         (["image", "rm"], "NAME") => Some("images"),
         (["project", "rm"], "NAME") => Some("projects"),
         _ => None,
     }
 }
 
-/// The operands that may follow a command, if it allows only some words.
+/// Returns the allowed operands of a command if they come from a fixed list. Otherwise the result is empty.
 fn operands(spec: &Spec) -> &'static [&'static str] {
     if spec.words == ["completions"] { &["bash", "zsh", "fish"] } else { &[] }
 }

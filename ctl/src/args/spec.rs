@@ -1,9 +1,9 @@
-//! The type of a row in the command table, and the operands and flags that the parser of a command gets.
+//! The type of a row in the command table, and the parsed operands and flags that each command's `parse` function receives.
 
 use crate::terminal::message::Failure;
 use std::collections::BTreeMap;
 
-/// A row of the table: one command. `Command` is what its parser returns.
+/// A row of the table: one command. The type parameter `Command` is what `parse` returns.
 pub struct Spec<Command> {
     /// The words of the command, for example `["node", "ls"]`.
     pub words: &'static [&'static str],
@@ -11,7 +11,7 @@ pub struct Spec<Command> {
     pub flags: &'static [Flag],
     /// One line for the list of commands.
     pub summary: &'static str,
-    /// More text for the help of this command. May be empty.
+    /// Additional text for this command's `--help`. May be empty.
     pub about: &'static str,
     pub parse: fn(&ParsedArguments) -> Result<Command, Failure>,
 }
@@ -19,7 +19,7 @@ pub struct Spec<Command> {
 pub struct Operand {
     pub name: &'static str,
     pub required: bool,
-    /// The command takes all words that follow, even those that look like flags.
+    /// Whether this operand takes all remaining words, even those that look like flags.
     pub takes_rest: bool,
 }
 

@@ -1,7 +1,7 @@
 //! One line of JSON that gives a folder access to a running cluster. It contains everything that the folder needs in its `.disco/`.
 //!
-//! `disco ca issue -` prints this line, and `disco connect` reads it. It contains a key that was made only for this line, so it is as
-//! secret as a password. `disco ca revoke` can revoke this key without affecting any other.
+//! `disco ca issue -` prints this line, and `disco connect` reads it. The line contains a private key, so the line is as secret as a
+//! password. The key was made only for this line, so `disco ca revoke` can revoke it without affecting any other key.
 
 use crate::cluster::certificate;
 use crate::folder::context::{ClusterFile, Context, Identity, JOURNAL};
@@ -15,9 +15,9 @@ pub struct Access {
     cluster: ClusterFile,
     /// Addresses of nodes, `host:port`.
     addresses: Vec<String>,
-    /// The ids of the managers. The folder sends requests to no other nodes.
+    /// The ids of the managers. The folder sends requests only to these nodes.
     managers: Vec<String>,
-    /// PEM, like the next two fields.
+    /// This field and the next two are in PEM format.
     ca: String,
     certificate: String,
     key: String,
@@ -30,7 +30,7 @@ impl Access {
         Access { cluster, addresses, managers, ca: ca_pem, certificate: certificate_pem, key: key_pem }
     }
 
-    /// Reads this folder's own access from its `.disco/`.
+    /// Reads the access data from this folder's `.disco/`.
     ///
     /// # Errors
     /// The folder has no cluster or no certificate, or its files are damaged.
@@ -60,10 +60,10 @@ impl Access {
         Ok(access)
     }
 
-    /// Writes the access to the `.disco/` of a folder.
+    /// Writes the access data into a folder's `.disco/`.
     ///
     /// # Errors
-    /// The folder belongs to another cluster or has created this cluster itself, or a file cannot be written.
+    /// The folder belongs to another cluster, or it is the folder that created this cluster, or a file cannot be written.
     pub fn write(&self, context: &Context) -> Result<(), Failure> {
         let refused = Failure::negative(format!("cannot connect {}", context.folder.display()));
         if let Some(here) = context.cluster()?.filter(|here| here.id != self.cluster.id) {
@@ -76,7 +76,7 @@ impl Access {
         context.make_disco()?;
         context.write_identity(&self.identity())?;
         context.write_addresses(&self.addresses)?;
-        // Write `cluster.json` last: a folder that has this file must have all others, too.
+        // Write `cluster.json` last, because a folder that has this file must have all the other files, too.
         context.write_cluster(&self.cluster)
     }
 

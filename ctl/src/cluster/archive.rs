@@ -1,4 +1,4 @@
-//! Sends an archive with an image to the cluster.
+//! Sends an image archive to the cluster.
 
 use super::client::{Client, mismatched};
 use crate::terminal::message::Failure;
@@ -18,9 +18,9 @@ use std::time::Duration;
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
-/// How many pieces of the archive may be read ahead while they wait to be sent to the cluster.
+/// How many pieces of the archive may be read ahead and queued for sending.
 const AHEAD: usize = 4;
-/// How often to show how much was sent.
+/// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 
 /// A file or a pipe with an image.
@@ -52,10 +52,10 @@ impl Archive {
         }
     }
 
-    /// Waits for the first bytes: `docker save` may take long before it writes any. `None`: there are none.
+    /// Waits for the first bytes of the archive, because `docker save` may be slow to start. Returns `None` if the archive is empty.
     ///
     /// # Errors
-    /// As read(2).
+    /// The same errors as read(2).
     pub async fn of(mut from: File) -> io::Result<Option<Archive>> {
         let metadata = from.metadata()?;
         let begin = smol::unblock(move || {
@@ -105,7 +105,7 @@ impl Archive {
                             std::thread::spawn(move || archive.read(pieces, &done, &failed));
                         }
                     }
-                    Progress::Copied(percent) => meter.show(&format!("the other managers copy {name}: {percent} %")),
+                    Progress::Copied(percent) => meter.show(&format!("the other managers are copying {name}: {percent} %")),
                     Progress::Done(pushed) => return Ok(pushed),
                 },
                 Some(Ok(_)) => return Err(mismatched().failure(what)),
@@ -114,7 +114,7 @@ impl Archive {
                     return Err(match owner(name) {
                         Some(_) if is_image_name(name) => failure,
                         // The image comes from an archive file beside cluster.js, so Docker does not know it by this name.
-                        Some(_) => failure.hint("`docker save IMAGE -o FILE` writes an archive for this"),
+                        Some(_) => failure.hint("`docker save IMAGE -o FILE` writes a suitable archive"),
                         None => failure.hint(format!("docker save {name} | disco image push {name}")),
                     });
                 }
@@ -133,8 +133,8 @@ impl Archive {
             piece = Vec::with_capacity(PIECE);
             match (&mut self.from).take(PIECE as u64).read_to_end(&mut piece) {
                 Ok(_) => {}
-                // Send `pieces`, too: as long as it exists, the request stays open. If the request ended here, the archive would seem
-                // complete.
+                // Send `pieces` together with the error instead of dropping it. Dropping this sender would end the request, and the archive
+                // would then seem complete.
                 Err(error) => return drop(failed.send_blocking((error, pieces))),
             }
         }

@@ -1,5 +1,5 @@
-//! The administrator's certificate of a folder. The first one comes from a node's `control.sock`, or from `disco ca issue` in another
-//! folder. Later commands renew the certificate when this is due.
+//! Obtains and renews a folder's administrator certificate. The folder's first certificate comes from a node's `control.sock`, or from
+//! `disco ca issue` in another folder. Later commands renew the certificate when necessary.
 
 use crate::cluster::certificate::{authorities, trust, unusable};
 use crate::cluster::client::Client;
@@ -13,7 +13,7 @@ use agent::drivers::{
 use agent::model::limits::CERTIFICATE_BACKDATE_MS;
 use proto::v1;
 
-/// The cluster allows names of up to 64 bytes, and some characters take more than one byte.
+/// This is below the cluster's limit of 64 bytes for a name, because some characters take more than one byte.
 const NAME_CHARS_MAX: usize = 48;
 const UNLISTED_AGAIN_MS: u64 = 3_600_000;
 
@@ -35,8 +35,8 @@ pub fn own_key(context: &Context) -> Result<Option<Vec<u8>>, Failure> {
     pem::key_from_pem(text.as_bytes(), "key in admin.key").and_then(|key| pki::public_key(&key)).map(Some).map_err(|e| unusable(&e))
 }
 
-/// Gets a certificate for this folder's key from the node that `client` asks, and the addresses of the managers. If the folder has no key,
-/// this function creates one first. `name`: the name for the list of administrators, if the key is not on that list yet.
+/// Asks a node to issue a certificate for this folder's key. Returns the certificate and the managers' addresses. If the folder has no
+/// key, this function creates a key first. `name`: the name for the list of administrators, if the key is not on that list yet.
 ///
 /// # Errors
 /// The node does not issue a certificate, or the node and this folder belong to different clusters.
@@ -80,18 +80,19 @@ fn bundle(certificates: &[Vec<u8>]) -> String {
     certificates.iter().map(|certificate| pem::certificate_to_pem(certificate)).collect()
 }
 
-/// Renews this folder's certificate in three cases: after half of its lifetime, if it is older than the list of administrators, and if a
-/// new CA replaces the old one (`change`) or has replaced it. From the moment when the new CA signs certificates until the cluster drops
-/// the old CA, the folder trusts both.
+/// Renews this folder's certificate if it is past half of its lifetime, or was issued before the cluster kept a list of administrators.
+///
+/// Also renews it during and after a CA rotation. `change` is the rotation in progress, if any. The folder trusts both CAs from the time
+/// the new CA starts signing until the cluster drops the old CA.
 pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option<&v1::CaStatus>) -> Result<(), Failure> {
     let Some(identity) = context.identity()? else { return Ok(()) };
     let (trust, trusted) = (trust(&identity)?, authorities(&identity)?.len());
-    // A certificate that may only apply one project cannot be renewed. People replace it with a new line of `disco ca issue --deploy`.
+    // A certificate that is limited to one project cannot be renewed. The user must get a new certificate with `disco ca issue --deploy`.
     if trust.identity().is_some_and(|own| matches!(own.subject, pki::Subject::Deploy(..))) {
         return Ok(());
     }
-    // Renew after half of the lifetime, not after two thirds as nodes do, because a person may leave a folder unused for months. This way,
-    // the certificate is still valid half a year after the last use.
+    // Nodes renew after two thirds of the lifetime. A folder renews after half of it, because the folder may stay unused for months. This
+    // way, the certificate is still valid half a year after the last use.
     let half = |own: &pki::Identity| own.not_before_ms / 2 + own.not_after_ms / 2;
     let is_old = trust.identity().as_ref().is_some_and(|own| now_ms() > half(own) || is_unlisted(own));
     let certificates = trust.certificate_status();
@@ -102,10 +103,10 @@ pub async fn renew_if_due(context: &Context, client: &mut Client, change: Option
     if is_old || is_behind { renew(context, client).await } else { Ok(()) }
 }
 
-/// Gets a new certificate for this folder from a manager that it trusts.
+/// Asks a trusted manager to issue a new certificate for this folder.
 ///
 /// # Errors
-/// The manager does not issue a certificate, or it names none of the CAs that this folder trusts.
+/// The manager does not issue a certificate, or its answer contains none of the CAs that this folder trusts.
 pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure> {
     let before = context.identity()?;
     let (mut identity, _) = issue(context, client, &own_name()).await?;
@@ -123,9 +124,10 @@ pub async fn renew(context: &Context, client: &mut Client) -> Result<(), Failure
     context.write_identity(&identity)
 }
 
-/// Whether the certificate is older than the list of administrators. Releases that keep this list use the id of the key as the subject of
-/// each new certificate. Nodes of an earlier release still issue certificates with other subjects. In that case `disco` tries again after
-/// an hour, not with each command.
+/// Whether the certificate was issued before the cluster kept a list of administrators. The subject shows this: releases that keep the list
+/// use the key's id as the subject, and earlier releases use other subjects. A node of an earlier release would answer each renewal with
+/// another unlisted certificate. To keep `disco` from renewing with every command, this function returns false during a certificate's first
+/// hour.
 fn is_unlisted(own: &pki::Identity) -> bool {
     let of_its_key = pki::Subject::Admin(pki::admin_id(&own.public_key).to_string());
     own.subject != of_its_key && now_ms() > own.not_before_ms + CERTIFICATE_BACKDATE_MS + UNLISTED_AGAIN_MS

@@ -1,7 +1,8 @@
-//! Images that cluster.js takes from files and folders beside it: `image: "./app.tar"` and `build: "."`.
+//! Sends the images that come from files or folders in the project folder. cluster.js declares such an image with `image: "./app.tar"` or
+//! `build: "."`.
 //!
-//! Before `disco apply` sends the modules, it sends these images. Docker, Podman or Buildah on this machine builds the image of a folder.
-//! An image that has not changed is not sent again: `.disco/images` says what each image in the cluster was made of.
+//! `disco apply` sends these images before it sends the modules. For a folder, the image is built on this machine with Docker, Podman or
+//! Buildah. The file `.disco/images` records the source of each image that was sent, so that an unchanged image is not sent again.
 
 use super::archive::Archive;
 use super::client::Client;
@@ -22,11 +23,11 @@ use std::process::{Command, Stdio};
 
 const SENT: &str = "images";
 
-/// The programs that can build an image, and how each writes an archive. `disco` tries them in this order.
+/// The programs that can build an image, each with the arguments that make it write an archive. `disco` tries them in this order.
 const BUILDERS: [(&str, &[&str], &str); 3] =
     [("docker", &["save"], ""), ("podman", &["save"], ""), ("buildah", &["push", "-q"], "docker-archive:/dev/stdout")];
 
-/// What an image in the cluster was made of.
+/// The record of a sent image: its source and its digest.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 struct Sent {
     /// The SHA-256 of the file, or the id that the builder gave to the image.
@@ -39,7 +40,7 @@ struct Sent {
 /// sent any.
 ///
 /// # Errors
-/// A file is missing, the image of a folder cannot be built, or the cluster does not take an image.
+/// A file is missing, an image cannot be built from its folder, or the cluster rejects an image.
 pub async fn send_changed(client: &mut Client, context: &Context, out: Out, project: &Project, names: &[String]) -> Result<bool, Failure> {
     if names.is_empty() {
         return Ok(false);
@@ -80,7 +81,7 @@ impl Source {
         Ok(Source { path, id: digest.as_str().to_owned(), builder: None })
     }
 
-    /// Builds the image with the first builder program that is installed. Its output goes to standard error.
+    /// Builds the image with the first builder program that is installed. The builder's output goes to standard error.
     async fn build(path: PathBuf) -> Result<Source, Failure> {
         let cannot = || Failure::negative(format!("cannot build the image of {}", path.display()));
         // The program writes the image's id into this new file.

@@ -1,5 +1,5 @@
-//! Sets the number of nodes and waits until the cluster has that many. The number is replicated first; then the leader starts or terminates
-//! instances.
+//! Sets the number of nodes and waits until the cluster has that many. The cluster first commits the new number to its log; then the leader
+//! starts or terminates instances.
 
 use super::client::{CallError, Client};
 use super::rollout::STILL_MAX;
@@ -8,8 +8,8 @@ use crate::terminal::message::Failure;
 use proto::v1::{self, write_request};
 use std::time::{Duration, Instant};
 
-/// How long to wait for the right number of voters when all nodes are ready. The cluster may never reach this number: some nodes may only
-/// be workers, which do not vote.
+/// How long to wait for the right number of voters once all nodes are ready. The wait needs a limit because the cluster may never reach
+/// this number: some nodes are not allowed to become managers, and only managers vote.
 const VOTES_MAX: Duration = Duration::from_secs(15);
 
 pub async fn set(client: &mut Client, nodes: u32) -> Result<v1::WriteReply, CallError> {
@@ -37,9 +37,11 @@ impl NotReady {
     }
 }
 
-/// Waits until `nodes` nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most [`VOTES_MAX`] for the
-/// right number of voters. Calls `tell` after each change. Call this only after [`set`] has returned: from then on, the leader reports this
-/// number of nodes or a newer one.
+/// Waits until the requested number of nodes are ready or stopped on purpose, and no surplus instance exists. Then waits at most
+/// [`VOTES_MAX`] for the right number of voters. Calls `tell` after each change.
+///
+/// The caller must wait for [`set`] to return first. Until then, the leader may still report the old number of nodes, which would look like
+/// a change by another client.
 ///
 /// # Errors
 /// There was no progress for two minutes, no node answers, or the cluster was scaled to another number.
@@ -87,12 +89,12 @@ pub async fn until_ready(client: &mut Client, nodes: u32, mut tell: impl FnMut(&
     }
 }
 
-/// Whether a person wants the instance of this node stopped.
+/// Whether an administrator has stopped the instance of this node on purpose.
 fn rests(status: &v1::Status, node: &v1::Node) -> bool {
     status.instances.iter().any(|i| i.node == node.id && i.desired == "stopped")
 }
 
-/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose need not be ready.
+/// Whether there is a leader and all wanted nodes are ready. Nodes that were stopped on purpose do not have to be ready.
 pub fn is_whole(status: &v1::Status) -> bool {
     status.leader.is_some() && status.desired_nodes > 0 && Progress::of(status).all_ready(status.desired_nodes)
 }
@@ -101,11 +103,11 @@ pub fn is_whole(status: &v1::Status) -> bool {
 #[derive(Debug, PartialEq, Eq)]
 struct Progress {
     ready: u32,
-    /// Nodes that are not ready because a person wants their instance stopped. The wait counts them like ready ones.
+    /// Nodes that are not ready because an administrator has stopped their instances. The wait treats these nodes as ready.
     resting: u32,
-    /// Instances that shall not be terminated.
+    /// Instances that the cluster wants to keep.
     machines: u32,
-    /// Instances that shall be terminated and still exist.
+    /// Instances that the cluster wants to terminate, but that still exist.
     ending: u32,
     voters: u32,
 }
@@ -135,7 +137,8 @@ impl Progress {
         self.machines.saturating_sub(nodes).max(self.ending)
     }
 
-    /// The number of voters is always odd: of two nodes, one is a voter and the other one a learner.
+    /// Whether the cluster has the expected number of voters. That number is always odd. For example, a cluster of two nodes has one voter
+    /// and one learner.
     fn votes_as_wanted(&self, managers: u32) -> bool {
         let most = (self.ready + self.resting).min(managers).max(1);
         self.voters == most - (1 - most % 2)
@@ -176,7 +179,7 @@ mod tests {
         let mut status = crate::render::samples::status();
         status.instances.push(v1::Instance { id: "i-1".into(), state: "running".into(), desired: "running".into(), ..Default::default() });
         assert_eq!(Progress::of(&status), Progress { ready: 1, resting: 0, machines: 2, ending: 0, voters: 2 });
-        assert!(!Progress::of(&status).all_ready(1), "there is a surplus instance that the leader has not ended yet");
+        assert!(!Progress::of(&status).all_ready(1), "a surplus instance that still runs must delay readiness");
         status.instances[0].desired = "stopped".into();
         assert!(Progress::of(&status).all_ready(2));
         assert_eq!(Progress::of(&status).line(2), "1 of 2 nodes ready, 2 votes, 1 stopped on purpose");

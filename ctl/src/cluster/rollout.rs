@@ -12,17 +12,17 @@ use std::time::{Duration, Instant};
 
 /// If there is no progress for this long, the wait ends with an error. The cluster continues by itself.
 pub const STILL_MAX: Duration = Duration::from_secs(120);
-/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps: a person has to free
-/// resources or add a node.
+/// The shorter time limit that applies if no node has room for the missing tasks. Waiting longer seldom helps, because an administrator has
+/// to free resources or add a node.
 const UNPLACED_MAX: Duration = Duration::from_secs(5);
-/// How long the leader may take to load new modules. It may be busy with other hooks. If the leader changes, the new leader loads the
-/// modules from the beginning.
+/// How long the leader may take to load new modules. The limit is long because the leader may be busy with other hooks of cluster.js. If
+/// the leader changes, the new leader loads the modules from the beginning.
 const LOADED_MAX: Duration = Duration::from_secs(90);
 /// An error names at most this many services, one per line.
 const TOLD_MAX: usize = 10;
 const KEEPS_TRYING: &str = "the cluster keeps trying; `disco status` shows the progress";
 
-/// The state of a project's script. Nodes of an older release report only the first project's.
+/// Returns the state of a project's script. Nodes of an older release report this state only for the first project.
 pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
     let first = || v1::Project {
         version: status.script_version,
@@ -34,10 +34,10 @@ pub fn script_of(status: &v1::Status, project: &Project) -> v1::Project {
     known.unwrap_or_else(|| if project.is_first() { first() } else { v1::Project::default() })
 }
 
-/// Waits until the leader has run `configure` of the modules with this version.
+/// Waits until the leader has run the `configure` function from this version of the modules.
 ///
 /// # Errors
-/// The script failed and nothing was changed, other modules were applied in the meantime, or the leader did not run the script in time.
+/// The script failed (so nothing was changed), other modules were applied in the meantime, or the leader did not run the script in time.
 pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) -> Result<v1::Status, Failure> {
     let what = "the script was not loaded";
     let started = Instant::now();
@@ -47,7 +47,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
         let script = script_of(status, project);
         if script.version != version {
             return Err(Failure::negative(what)
-                .because("another client applied other modules at the same time, and these are in force now")
+                .because("another client applied different modules at the same time, and those are now in effect")
                 .hint("run `disco plan` to see whether your modules differ from them"));
         }
         if script.applied == version {
@@ -64,7 +64,7 @@ pub async fn until_loaded(client: &mut Client, project: &Project, version: u64) 
     }
 }
 
-/// Waits until each of these services runs as declared or cannot do so. Calls `tell` after each change. Returns the last status.
+/// Waits until each of these services has either failed or is running as declared. Calls `tell` after each change. Returns the last status.
 ///
 /// # Errors
 /// A service does not run, because its update stopped, no node has room for its tasks, or there was no progress for two minutes.
@@ -113,7 +113,8 @@ pub async fn until_drained(client: &mut Client, node: &v1::Node, mut tell: impl 
     }
 }
 
-/// Why services with tasks on this node have no room on other nodes. Problems of other services do not affect the drain.
+/// Returns the reasons why this node's tasks cannot be replaced on other nodes. Ignores services that have no task on this node, because
+/// their problems do not affect the drain.
 fn unplaced_of(status: &v1::Status, node: &str) -> Vec<String> {
     let on_node = status.services.iter().filter(|service| service.tasks.iter().any(|task| task.node == node));
     on_node.flat_map(|s| s.unplaced.iter().map(|why| format!("{}: {why}", s.name))).collect()
@@ -126,10 +127,10 @@ fn unanswered(error: CallError) -> Failure {
 /// The progress that was reported so far.
 #[derive(Default)]
 struct Reported {
-    /// The last line about each service.
+    /// The last line that was reported for each service.
     lines: BTreeMap<String, String>,
-    /// The version of each service when the wait began. If the version changes later, the wait for this service has failed: a person or a
-    /// rollback has replaced the version.
+    /// The version of each service when the wait began. If the version changes later, the wait for this service fails, because another
+    /// client or a rollback has replaced the awaited version.
     versions: BTreeMap<String, u64>,
     moved: Option<Instant>,
 }
@@ -156,8 +157,8 @@ impl Reported {
             let progress = Progress::of(service, &status.nodes);
             let first = *self.versions.entry(name.clone()).or_insert(service.version);
             if let Some(failure) = stopped(service, &progress, first) {
-                // Report the failure instead of the progress. The tasks may start and end again and again, and each change
-                // would extend the wait.
+                // Report the failure instead of the progress. The tasks may keep restarting, and each restart would count as progress and
+                // extend the wait.
                 self.tell(&mut seen, name, failure.what().to_owned());
                 failed.push(failure);
                 continue;
@@ -168,12 +169,12 @@ impl Reported {
             }
         }
         let still = self.moved.map_or(Duration::ZERO, |moved| moved.elapsed());
-        // A task that is ending makes room for another one, so wait longer.
+        // A task that is stopping will soon make room for another one, so the short limit does not apply to its service.
         let is_ending = |service: &v1::Service| service.tasks.iter().any(|task| task.state == "stopping");
         let limit = if late.iter().all(|(service, _)| !service.unplaced.is_empty() && !is_ending(service)) {
             UNPLACED_MAX
         } else if late.iter().any(|(service, _)| service.roll == "going") {
-            // The cluster ends an update that takes longer than its `deadline`.
+            // No limit is needed here, because the cluster itself stops an update that takes longer than the update's `deadline`.
             Duration::MAX
         } else {
             STILL_MAX
@@ -212,7 +213,8 @@ fn combined(mut failed: Vec<Failure>) -> Option<Failure> {
     Some(all.hint("`disco service inspect` and `disco logs` show the details of each"))
 }
 
-/// Why a service will not run the version that this wait is for: its update stopped, or another version replaced it.
+/// Returns a failure if the service will never run `first`, the awaited version. That happens if the update has stopped, or if another
+/// version has replaced it.
 fn stopped(service: &v1::Service, progress: &Progress, first: u64) -> Option<Failure> {
     let name = &service.name;
     if service.version != first {
@@ -268,7 +270,7 @@ impl Progress {
     }
 
     fn is_settled(&self, service: &v1::Service) -> bool {
-        // Runs of a schedule begin and end by themselves, so do not wait for them.
+        // The tasks of a scheduled service start and end at their own times, so do not wait for them.
         let runs = self.new == service.desired && self.old == 0 && self.ending == 0;
         service.roll == "done" && (runs || !service.schedule.is_empty())
     }
@@ -332,7 +334,7 @@ mod tests {
         service.tasks[2].node = status.nodes[1].id.clone();
         status.services = vec![service];
         assert_eq!(status.nodes[1].state, "lost");
-        assert!(reported.compare(&status, &names()).settled, "tasks on a lost node do not count");
+        assert!(reported.compare(&status, &names()).settled, "tasks on a lost node must not count");
     }
 
     #[test]
@@ -362,14 +364,14 @@ mod tests {
         status.services = vec![web, samples::service("api", 1, "going", &[("starting", 2, true)]), big];
         let mut reported = Reported::default();
         let seen = reported.compare(&status, &names);
-        assert_eq!((seen.settled, seen.failure), (false, None), "api still makes progress");
+        assert_eq!((seen.settled, seen.failure), (false, None), "the wait must continue while api makes progress");
         assert_eq!(seen.lines[0], "the update of service `web` to version 1 stopped");
         status.services[0].tasks[0].state = "running".into();
-        assert_eq!(reported.compare(&status, &names).lines, Vec::<String>::new(), "a failure is reported once");
+        assert_eq!(reported.compare(&status, &names).lines, Vec::<String>::new(), "a failure must be reported only once");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
-        assert_eq!(reported.compare(&status, &names).failure, None, "the wait for api continues");
+        assert_eq!(reported.compare(&status, &names).failure, None, "the wait for api must continue");
         status.services[1] = samples::service("api", 1, "done", &[("running", 2, true)]);
-        assert_eq!(reported.compare(&status, &names).failure, None, "api has just made progress");
+        assert_eq!(reported.compare(&status, &names).failure, None, "the wait must not fail right after api made progress");
         reported.moved = Instant::now().checked_sub(UNPLACED_MAX + QUIET);
         let failure = reported.compare(&status, &names).failure.expect("two services do not run").in_one_line();
         assert!(failure.starts_with("2 services do not run as they should: the update of service `web`"), "{failure}");

@@ -1,8 +1,8 @@
 //! The cluster's status, for commands that wait for something. A node sends the status after each change.
 //!
-//! Each wait begins with an ordinary read of the status. Another such read follows whenever a stream ends. So the time limits, the errors
-//! and the choice of the node are the same as for other requests. No change is lost in between, because each stream begins with the current
-//! status.
+//! Each wait begins with an ordinary read of the status. After that read, the changes arrive on a stream. Whenever a stream ends, another
+//! ordinary read follows. Because of these reads, the time limits, the errors and the choice of the node are the same as for other
+//! requests. No change is lost between a read and the next stream, because each stream begins with the current status.
 
 use super::client::{CallError, Client};
 use proto::v1::{self, read_reply, read_request};
@@ -10,20 +10,20 @@ use proto::with_timeout;
 use std::time::{Duration, Instant};
 use tonic::Streaming;
 
-/// If nothing changes, the caller gets the same status again after this time, so that it can check its own time limits.
+/// If nothing changes, the caller gets the same status again at this interval, so that it can check its own time limits.
 pub const QUIET: Duration = Duration::from_millis(250);
-/// After this time without a new status, an ordinary read finds out whether the cluster still answers. The stream alone cannot show this: a
-/// node that hangs or has lost the leader is as silent as a node without changes.
+/// If no new status arrives for this long, an ordinary read checks whether the cluster still answers. The stream alone cannot show this: a
+/// node that hangs or has lost the leader sends nothing, just like a node with no changes to report.
 const SILENT_MAX: Duration = Duration::from_secs(3);
-/// A node refuses a new stream if it already serves its maximum number of streams. In that case, `disco` polls the status at about this
-/// interval.
+/// The time limit for opening a stream. A node refuses a new stream if it already serves its maximum number of streams. In that case,
+/// `disco` polls the status at about this interval.
 const OPEN_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub struct StatusWatch {
     last: Option<v1::Status>,
     stream: Option<Streaming<v1::ReadReply>>,
-    /// When a node sent the last status.
+    /// When the last status arrived from a node.
     heard: Option<Instant>,
 }
 
@@ -123,7 +123,7 @@ mod tests {
     #[test]
     fn a_change_between_the_first_read_and_the_stream_is_not_lost() {
         play(vec![vec![Some(at(2)), Some(at(3)), None]], async |watch, client, _| {
-            assert_eq!(terms(watch, client).await, [1, 2, 3, 3], "without a change, the caller gets the same status again");
+            assert_eq!(terms(watch, client).await, [1, 2, 3, 3], "without a change, the caller must get the same status again");
         });
     }
 
@@ -145,7 +145,7 @@ mod tests {
             while terms(watch, client).await == [1] {
                 assert!(began.elapsed() < 2 * SILENT_MAX, "the silent stream must be replaced in time");
             }
-            assert_eq!(terms(watch, client).await, [3], "another stream was opened");
+            assert_eq!(terms(watch, client).await, [3], "another stream must have been opened");
         });
     }
 

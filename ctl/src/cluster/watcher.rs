@@ -15,14 +15,14 @@ pub struct Watcher {
     stream: Option<Streaming<v1::ReadReply>>,
     /// Whether an answer has arrived. After the first answer, the watcher retries without a time limit.
     answered: bool,
-    /// The time of the first stream end or stream failure since the last answer.
+    /// The first time after the last answer that a stream ended or failed.
     refused_since: Option<Instant>,
-    /// The last printed reason why no node answers: it is printed again only if it changes.
+    /// Why no node answers, as last printed. Kept so that the same reason is not printed twice in a row.
     told: String,
 }
 
 impl Watcher {
-    /// `stale`: the asked node answers from its own copy, which may be out of date.
+    /// If `stale` is true, the node answers from its own copy of the state, which may be out of date.
     pub fn new(stale: bool, query: read_request::Query) -> Watcher {
         Watcher { stale, query, stream: None, answered: false, refused_since: None, told: String::new() }
     }
@@ -38,8 +38,9 @@ impl Watcher {
         (self.query, self.stream) = (query, None);
     }
 
-    /// Waits for the next answer. After a change of node, the first answer may be the same as the last one. Dropping the future
-    /// loses no answer. If no node answers any more after the first answer, this prints the reason to stderr and continues.
+    /// Waits for the next answer. After the watcher switches to another node, it may return the previous answer again. Dropping the future
+    /// loses no answer. Once the first answer has arrived, this function no longer gives up when no node answers: it prints the reason to
+    /// stderr and keeps trying.
     ///
     /// # Errors
     /// The request was refused, or no node has answered within the client's time limit.

@@ -1,4 +1,5 @@
-//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: a project folder whose cluster.js declares the services of a Compose file.
+//! `disco add COMPOSE_FILE` and `disco init COMPOSE_FILE`: add the services of a Compose file to the cluster.js of an existing or a new
+//! project folder.
 
 use super::init;
 use crate::args::Global;
@@ -12,16 +13,16 @@ use crate::terminal::text::plain;
 use std::fs;
 use std::path::Path;
 
-/// The first line of the function that declares the services, as the example files write it.
+/// The first line of the function that declares the services, as it appears in the example files.
 const CONFIGURE: &str = "export function configure(cluster) {\n";
 
-/// A Compose file, and how cluster.js gets its services.
+/// A Compose file, and the code that adds its services to cluster.js.
 struct Addition {
     stack: Stack,
-    /// The name that cluster.js imports.
+    /// The identifier under which cluster.js imports the stack.
     name: String,
     import: String,
-    /// With `--eject`: the name and text of a new module beside cluster.js, which declares the services in JavaScript.
+    /// With `--eject`: the name and text of a new module that declares the services in JavaScript. It is written beside cluster.js.
     module: Option<(String, String)>,
 }
 
@@ -75,14 +76,13 @@ pub fn init(global: &Global, out: Out, provider: &str, file: &str, eject: bool) 
 }
 
 impl Addition {
-    /// `text`: the present cluster.js.
+    /// `text`: the current content of cluster.js.
     fn new(context: &Context, out: Out, file: &str, eject: bool, text: &str) -> Result<Addition, Failure> {
         let file = inside(context, file)?;
         let stack = modules::stack(context, &file)?;
         stack.warnings.iter().for_each(|warning| out.say(format!("warning: {}", plain(warning))));
         let mut name: String = stack.name.chars().map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect();
-        // The name must not be in use in cluster.js, and must be neither a reserved word of JavaScript nor a name that scripts get from
-        // Disco.
+        // Add a prefix if the name begins with a digit, already occurs in cluster.js, or is reserved by JavaScript or Disco.
         if name.starts_with(|c: char| c.is_ascii_digit()) || text.contains(&name) || !is_free(&name) {
             name = format!("stack_{name}");
         }
@@ -92,7 +92,7 @@ impl Addition {
         }
         for network in stack.networks.keys() {
             let network = plain(network);
-            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name these in `links`"));
+            out.say(format!("warning: with --eject, the network `{network}` links no services of other stacks: name them in `links`"));
         }
         let module = format!("{}.js", stack.name);
         let text = format!("// The services of {file}.\nexport function {name}(cluster) {{\n{}}}\n", script::declarations(&stack));
@@ -131,15 +131,15 @@ fn is_free(name: &str) -> bool {
     !WORDS.contains(&name)
 }
 
-/// The path of a Compose file inside the project folder. A relative `file` is looked up in the current folder first, then in the project
-/// folder.
+/// Returns the path of a Compose file, relative to the project folder. A relative `file` is looked up in the current folder first, then in
+/// the project folder.
 fn inside(context: &Context, file: &str) -> Result<String, Failure> {
     let cannot = || Failure::negative(format!("cannot use {}", plain(file)));
     let found = fs::canonicalize(file).or_else(|_| fs::canonicalize(context.folder.join(file))).map_err(|e| cannot().caused_by(&e))?;
     let inside = found.strip_prefix(&context.folder).ok().and_then(Path::to_str);
     let inside = inside.ok_or_else(|| {
         let failure = cannot().because(format!("it is not in the project folder {}", context.folder.display()));
-        failure.hint("the files that it uses must be there, too: run this in the Compose file's folder, or name that folder with --dir")
+        failure.hint("it must be there, with the files it uses: run this in the Compose file's folder, or name that folder with --dir")
     })?;
     Ok(inside.to_owned())
 }

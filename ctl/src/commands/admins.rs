@@ -21,7 +21,7 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     let mut admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     let keeps_list = admins.unlisted_until_ms != u64::MAX;
     if own.as_ref().is_some_and(|key| keeps_list && !stale && admins.listed.iter().all(|admin| admin.key != *key)) {
-        // This folder's certificate is older than the list of administrators. Renewing it adds the folder to the list.
+        // This folder's certificate was issued before the cluster kept a list of administrators. Renewing it adds the folder to the list.
         identity::renew(&session.context, &mut session.client).await?;
         admins = listed(&mut session.client, stale, CANNOT_LIST).await?;
     }
@@ -39,18 +39,18 @@ pub async fn list(mut session: ClusterSession, stale: bool) -> Result<Exit, Fail
     }
     session.out.data(table.render(|h| session.out.paint.dim(h), |_, cell| cell.to_owned()))?;
     if !keeps_list {
-        session.out.say("the cluster has no list of administrators before its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
+        session.out.say("the cluster has no list of administrators until its upgrade is finished (`disco upgrade --finish`); until then it accepts every certificate that it has issued");
     } else if admins.unlisted_until_ms > now {
         let left = age(admins.unlisted_until_ms, now);
         session.out.say(format!(
-            "certificates from before this list are also accepted for another {left}; they appear in the list when they are renewed"
+            "certificates that are older than this list are accepted for another {left}; they appear in the list when they are renewed"
         ));
     }
     Ok(Exit::Done)
 }
 
-/// Gives another folder an administrator's certificate. If the folder already has a key, the certificate is for this key, so that a
-/// repeated call does not add a second administrator.
+/// Gives another folder an administrator's certificate. If the folder already has a key, that key is reused, so that a repeated call does
+/// not add a second administrator.
 pub async fn issue(mut session: ClusterSession, folder: String, name: Option<String>) -> Result<Exit, Failure> {
     let cluster = session.client.status(true).await.map_err(|e| e.failure(identity::CANNOT_ISSUE))?;
     std::fs::create_dir_all(&folder).map_err(|e| Failure::error(format!("cannot make the folder {folder}")).caused_by(&e))?;
@@ -60,7 +60,7 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     let name = name.or_else(of_folder).unwrap_or_else(identity::own_name);
     let (identity, addresses) = identity::issue(&other, &mut session.client, &name).await?;
     let known = session.client.addresses();
-    // Write `cluster.json` last: a folder that has it counts as complete.
+    // Write `cluster.json` last, because `disco` assumes that a folder with this file has all the other files, too.
     other.write_identity(&identity)?;
     other.write_addresses(if session.context.socket.is_some() { &addresses } else { &known })?;
     if other.cluster()?.is_none() {
@@ -83,7 +83,8 @@ pub async fn issue(mut session: ClusterSession, folder: String, name: Option<Str
     Ok(Exit::Done)
 }
 
-/// Revokes an administrator. Asks for confirmation first if this is the last administrator or the folder that runs the command.
+/// Revokes an administrator. Asks for confirmation first if `name` is the last administrator, or if the current folder uses the certificate
+/// that is being revoked.
 pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Result<Exit, Failure> {
     let shown = plain(&name);
     let what = format!("cannot revoke `{shown}`");
@@ -109,7 +110,7 @@ pub async fn revoke(mut session: ClusterSession, name: String, yes: bool) -> Res
     let reply = session.client.write(Op::AdminRevoke(v1::AdminRevoke { name: name.clone(), last })).await.map_err(|e| e.failure(what))?;
     let let_in: Vec<String> = admins.iter().filter(|admin| admin.issued_by == name).map(|admin| plain(&admin.name)).collect();
     if !let_in.is_empty() {
-        session.out.say(format!("`{shown}` has given certificates to {}, which stay valid", let_in.join(", ")));
+        session.out.say(format!("`{shown}` has given certificates to {}; these certificates stay valid", let_in.join(", ")));
     }
     session.changed(
         &reply,

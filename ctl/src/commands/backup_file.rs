@@ -1,6 +1,7 @@
-//! `disco backup FILE`: writes the cluster's own backup. `disco restore` reads such a file with [`read`].
+//! `disco backup FILE`: writes an encrypted backup of the cluster's state. `disco restore` reads such a file with [`read`].
 //!
-//! Only this process derives a key from the passphrase. The cluster stores that key as a secret, and encrypts all later backups with it.
+//! This process derives a key from the passphrase, and never sends the passphrase itself. The cluster stores the key as a secret, and uses
+//! it to encrypt all later backups.
 
 use super::{secret, session::ClusterSession};
 use crate::folder::context::replace_file;
@@ -30,7 +31,7 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     let earlier = check_place(&path).map_err(|failure| failure.inside(what.as_str()))?;
     let passphrase = new_passphrase(session.out).await?;
     if let Some(earlier) = earlier {
-        // Never overwrite another cluster's backup: a person who has lost a cluster may type `backup` instead of `restore`.
+        // Never overwrite another cluster's backup: a user who has lost a cluster may type `backup` instead of `restore`.
         let cluster = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?.cluster_id;
         if !open(earlier, passphrase.clone()).await.is_ok_and(|(backup, _)| backup.state.cluster.to_string() == cluster) {
             let failure =
@@ -50,15 +51,15 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
         let Some(piece) = piece.map_err(|status| failed(status.message()))? else { break };
         bytes.extend(piece.data);
     }
-    // An earlier backup is replaced only by one that can be restored.
+    // Decrypt and parse the new backup first, so that an unusable backup never replaces an earlier file.
     let content =
-        key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or another person has set another passphrase"))?;
+        key.open(&bytes).map_err(|_| failed("the node has sent an incomplete file, or someone else has changed the passphrase"))?;
     let backup = ClusterBackup::read(&content).map_err(|why| failed(&why))?;
     replace_file(&path, &bytes, 0o600).map_err(|e| Failure::error(what.as_str()).caused_by(&e))?;
 
     let state = &backup.state;
     let nightly = state.script.backups.as_ref().and_then(|backups| backups.bucket.as_ref());
-    let nightly = nightly.map(|bucket| format!("s3://{}/{}/{}", bucket.path, state.cluster, agent::model::backup::FILE));
+    let nightly = nightly.map(|bucket| format!("s3://{}/{}", bucket.folder_of(state.cluster).path, agent::model::backup::FILE));
     warn(session.out, &backup);
     if session.out.json {
         let missing: Vec<&str> = backup.volumes_without_copy().collect();
@@ -70,8 +71,8 @@ pub async fn run(mut session: ClusterSession, file: &str) -> Result<Exit, Failur
     Ok(Exit::Done)
 }
 
-/// Fails if `path` is a file that is not a backup, or if its folder does not exist. Returns the content of the existing backup, if there is
-/// one.
+/// Returns the content of the backup at `path`, if there is one. Fails if `path` is some other file, or if its parent folder does not
+/// exist.
 fn check_place(path: &Path) -> Result<Option<Vec<u8>>, Failure> {
     match read_whole(path, BACKUP_BYTES_MAX as u64) {
         Ok(bytes) if bytes.starts_with(age::FIRST_LINE.as_bytes()) => Ok(Some(bytes)),
@@ -116,17 +117,17 @@ async fn open(file: Vec<u8>, passphrase: Vec<u8>) -> Result<(ClusterBackup, Vec<
     Ok((ClusterBackup::read(&content)?, content))
 }
 
-/// ``cluster `lab` with 2 services, 1 secret and 1 volume``
+/// Describes the backup, for example: ``cluster `lab` with 2 services, 1 secret and 1 volume``
 pub(super) fn summary(ClusterBackup { state, .. }: &ClusterBackup) -> String {
     let secrets = counted(state.secrets.iter().flatten().filter(|(name, _)| !name.is_backup_key()).count(), "secret");
     let (services, volumes) = (counted(state.services.len(), "service"), counted(state.volumes().count(), "volume"));
     format!("cluster `{}` with {services}, {secrets} and {volumes}", plain(&state.name))
 }
 
-/// Names the volumes whose data a restore cannot bring back.
+/// Warns about volumes whose data cannot be restored.
 pub(super) fn warn(out: Out, backup: &ClusterBackup) {
     let names = backup.volumes_without_copy().collect::<Vec<_>>().join(", ");
     if !names.is_empty() {
-        out.say(format!("warning: a restore lacks the data of these volumes, which have no copy in a bucket: {}", plain(&names)));
+        out.say(format!("warning: these volumes have no copy in a bucket, so their data cannot be restored: {}", plain(&names)));
     }
 }

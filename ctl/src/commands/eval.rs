@@ -17,7 +17,7 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
     if session.out.json {
         session.out.document(&json!({ "value": to_json(value)? }))?;
     } else {
-        // The leader prints a string with quotes. Print it without them, so that a shell can use it.
+        // The leader prints a string with quotes. Remove the quotes, so that a shell script can use the output.
         session.out.data(serde_json::from_str(&value).unwrap_or(value) + "\n")?;
     }
     Ok(Exit::Done)
@@ -27,7 +27,7 @@ pub async fn run(mut session: ClusterSession, expression: &str) -> Result<Exit, 
 /// returned as a string.
 ///
 /// # Errors
-/// The value is so long that the leader has cut it.
+/// The value is so long that the leader has truncated it.
 pub fn to_json(printed: String) -> Result<Value, Failure> {
     match serde_json::from_str(&printed) {
         Ok(value) => Ok(value),
@@ -69,6 +69,6 @@ mod tests {
             assert_eq!(to_json(printed.into()), Ok(expected), "{printed}");
         }
         let cut = format!("\"{}…", "x".repeat(SCRIPT_PRINTED_BYTES_MAX));
-        assert!(to_json(cut).is_err(), "half a value must not look like a whole one");
+        assert!(to_json(cut).is_err(), "a truncated value must not pass as a complete one");
     }
 }

@@ -1,6 +1,6 @@
 //! `disco forward SERVICE PORT[:LOCALPORT]`: makes a service's port available at 127.0.0.1 on this machine.
 //!
-//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled one does not block the others.
+//! For each local connection, `disco` opens a separate connection to the cluster, so that a stalled connection does not block the others.
 
 use super::{service::find, session::ClusterSession};
 use crate::cluster::client::Client;
@@ -45,7 +45,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
     let listener = listen(port, local).map_err(|failure| failure.inside(&cannot))?;
     let address = listener.get_ref().local_addr().map_err(|error| Failure::error(cannot.as_str()).because(error.to_string()))?;
     let forward = Arc::new(Forward { context: session.context, spawner: spawner.clone(), out: session.out, task, port });
-    // Find out now whether the port answers, not when the first program connects.
+    // Find out now whether the port answers, instead of failing later when the first local program connects.
     forward.open().await.map_err(|failure| failure.inside(&cannot))?;
     if session.out.json {
         session.out.line(&serde_json::json!({ "address": address.to_string(), "service": forward.task, "port": port }))?;
@@ -57,7 +57,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, service: &str, 
         async move {
             if let Err(failure) = forward.carry(&socket).await {
                 forward.out.say(format!("a connection was closed: {}", failure.in_one_line()));
-                // Reset the connection instead of closing it: the program must not mistake a broken connection for a complete answer.
+                // Reset the connection instead of closing it: the local program must not mistake a truncated answer for a complete one.
                 let _ = rustix::net::sockopt::set_socket_linger(&socket, Some(Duration::ZERO));
             }
         }
@@ -95,14 +95,15 @@ impl Forward {
         let mut reader = socket;
         let send = async {
             let mut data = vec![0; PIECE];
-            // A piece without data says that the program sends no more. The channel stays open until the task has sent everything, too.
+            // A message without data tells the task that the local program has finished sending. The channel stays open until the task has
+            // finished sending, too.
             while let Ok(bytes) = reader.read(&mut data).await {
                 let piece = v1::TunnelPiece { data: data[..bytes].to_vec(), ..Default::default() };
                 if to.send(piece).await.is_err() || bytes == 0 {
                     return;
                 }
             }
-            // The program has broken the connection.
+            // The local program has aborted the connection.
             to.close();
         };
         let receive = async {
@@ -112,7 +113,7 @@ impl Forward {
                         let _ = socket.get_ref().shutdown(Shutdown::Write);
                         return Ok(());
                     }
-                    // The program may close the connection before it has read everything.
+                    // The local program may close the connection before it has read everything.
                     Ok(Some(piece)) if socket.write_all(&piece.data).await.is_err() => return Ok(()),
                     Ok(Some(_)) => {}
                     Ok(None) => {

@@ -1,4 +1,5 @@
-//! Serves `grpc.health.v1` for `disco metrics --health`. The empty name means the cluster; any other name means one of its services.
+//! Serves `grpc.health.v1` for `disco metrics --health`. A health check with an empty service name asks about the whole cluster. A check
+//! with any other name asks about the service that has this name.
 
 use super::session::ClusterSession;
 use super::status::healthy;
@@ -23,7 +24,7 @@ const LOOK_EVERY: Duration = Duration::from_secs(1);
 const CONNECTIONS_MAX: usize = 64;
 const STREAMS_MAX: u32 = 64;
 const REQUEST_BYTES_MAX: usize = 1024;
-/// How long a new connection may take for its first request, and the time between two pings.
+/// How long a new connection may take to send its first request. This is also the interval between keep-alive pings.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
 
 /// The newest status. `None`: no leader has answered.
@@ -73,7 +74,7 @@ impl Newest {
         let serving = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
         match (&*self.0.lock().await, name) {
             (status, "") => serving(status.as_ref().is_some_and(healthy)),
-            // Tasks continue without a leader, so the service may still work.
+            // Tasks keep running when there is no leader, so the service may still work.
             (None, _) => ServingStatus::Unknown,
             (Some(status), name) => {
                 let service = status.services.iter().find(|service| service.name == name);

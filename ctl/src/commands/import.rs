@@ -1,6 +1,7 @@
-//! `disco volume import NAME FROM`: fills a new volume with a folder of this machine, or with a Docker volume.
+//! `disco volume import NAME FROM`: fills a new volume with the contents of a local folder or a Docker volume.
 //!
-//! `tar` or Docker packs the data, and a node unpacks it. Neither `disco` nor the node keeps more than a few pieces in memory.
+//! `tar` or Docker packs the data, and a node unpacks it. The data is streamed, so `disco` and the node each keep only a few chunks in
+//! memory.
 
 use super::session::ClusterSession;
 use crate::render::volumes;
@@ -19,9 +20,9 @@ use std::time::Duration;
 
 /// Bytes of the archive in one message.
 const PIECE: usize = 64 * 1024;
-/// How many messages may wait.
+/// How many messages may be queued.
 const AHEAD: usize = 4;
-/// How often to show how much was sent.
+/// How often to update the progress display.
 const SHOW_EVERY: Duration = Duration::from_millis(200);
 /// The prefix of `from` that marks a Docker volume.
 const DOCKER: &str = "docker:";
@@ -39,7 +40,7 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
     let packer = packer.map_err(|why| Failure::error(what.as_str()).because(why))?;
     let (work, hint) = match replace {
         true => ("replace", "the volume changes only when all data has arrived; try again"),
-        false => ("fill", "nothing of the volume is left; import it again"),
+        false => ("fill", "no partial volume was kept; run the import again"),
     };
     let ask =
         v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
@@ -101,8 +102,8 @@ impl Packer {
         Packer::start(tar, None)
     }
 
-    /// `docker cp` can read the volumes of a container that never ran. So this creates a container with an empty image, and does not start
-    /// it.
+    /// `docker cp` can read the volumes of a container that has never run. So this function creates a container from an empty image, with
+    /// the volume mounted, but does not start it.
     fn of_docker(volume: &str) -> Result<Packer, String> {
         // Check first that the volume exists: `docker create` would create a missing one.
         docker(&["volume", "inspect", volume], b"")?;
@@ -120,8 +121,8 @@ impl Packer {
         Ok(Packer { program, _docker: docker })
     }
 
-    /// Sends the archive. Tells the node that the archive is complete only if the program has succeeded: otherwise the node would keep
-    /// incomplete data.
+    /// Sends the archive. Only if the packing program succeeds does this function tell the node that the archive is complete. This prevents
+    /// the node from keeping incomplete data.
     fn send(mut self, pieces: &Sender<Input>, done: &AtomicU64) -> Result<(), String> {
         let mut output = self.program.stdout.take().ok_or("it has no output")?;
         loop {
@@ -152,7 +153,7 @@ impl Drop for Packer {
     }
 }
 
-/// The image and the container that Docker has made for one import. Dropping this removes them.
+/// The image and the container that Docker has made for one import. Dropping this value removes both.
 struct DockerObjects {
     image: String,
     container: Option<String>,

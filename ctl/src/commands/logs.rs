@@ -1,9 +1,9 @@
-//! `disco logs SERVICE`: prints what the service's tasks write on all nodes, in chronological order. With `--requests`, it prints the
-//! requests of the service's visitors.
+//! `disco logs SERVICE`: prints the output of the service's tasks from all nodes, in chronological order. With `--requests`, it prints the
+//! requests that visitors send to the service.
 //!
-//! The node that answers merges the lines of all nodes. With `-f`, the command continues if that node or another one fails. It then
-//! requests the last seconds again, and skips the lines that it has printed already. It recognises them by their positions in the task's
-//! log, which the node sends with each line.
+//! `disco` asks one node, and that node merges the lines of all nodes. With `-f`, the command keeps running even if a node fails. It then
+//! requests the last few seconds again, and skips the lines that it has printed already. To make this possible, the node sends each line
+//! with its position in the task's log.
 
 use super::{service, session::ClusterSession};
 use crate::args::table::Logs;
@@ -24,11 +24,11 @@ const CANNOT: &str = "cannot show the logs";
 /// because a slower node may not have sent all its lines from that period yet.
 const OVERLAP_MS: u64 = 30_000;
 const PAUSE: Duration = Duration::from_millis(500);
-/// How long to wait before the next try if a node's log could not be read.
+/// How long to wait before retrying if a node's log could not be read.
 const PAUSE_MISSING: Duration = Duration::from_secs(2);
 
 fn logs_request(project: &Project, wanted: &Logs, now_ms: u64) -> v1::LogsRequest {
-    // A task's number needs no project name before it, but a task's name does.
+    // `--task` is a number (`3`) or a name (`web.3`). Only a name needs the project as a prefix.
     let full_name = |task: String| if task.parse::<u64>().is_ok() { task } else { project.full_name(&task) };
     v1::LogsRequest {
         service: project.full_name(&wanted.service),
@@ -74,7 +74,7 @@ pub async fn run(mut session: ClusterSession, wanted: Logs) -> Result<Exit, Fail
     }
 }
 
-/// Whether the cluster knows the task that `request` names. If not, its log may still exist: nodes keep the log of a
+/// Whether the cluster knows the task that `request` names. The log of an unknown task may still exist, because nodes keep the log of a
 /// forgotten task for a while.
 ///
 /// # Errors
@@ -107,9 +107,9 @@ fn nothing_left(request: &v1::LogsRequest) -> Failure {
 
 /// Why a stream of log lines ended too early.
 enum StreamError {
-    /// The connection to the node that answers was lost.
+    /// The connection to the node that sends the stream was lost.
     ConnectionLost(String),
-    /// The node that answers cannot read another node's log.
+    /// The node that sends the stream cannot read another node's log.
     NodeUnreadable,
     Failed(Failure),
 }
@@ -122,7 +122,7 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
         match lines.message().await {
             Ok(None) => return Ok(()),
             Ok(Some(line)) => {
-                // A line without a task is the cluster's message that it cannot read a node's log.
+                // The cluster sends a line without a task to report that it cannot read a node's log.
                 if line.task.is_empty() {
                     printer.warn_missing(session, &line);
                     if request.follow {
@@ -140,7 +140,7 @@ async fn print_all(session: &mut ClusterSession, request: &v1::LogsRequest, prin
 
 struct Printer {
     nodes: Vec<v1::Node>,
-    /// Begin each line with its time.
+    /// Whether to begin each line with its time.
     times: bool,
     seen: Seen,
     /// Nodes whose log cannot be read, and for which a warning was already printed.
@@ -150,7 +150,7 @@ struct Printer {
 }
 
 impl Printer {
-    /// Prints a warning that a node's log cannot be read, but only once.
+    /// Warns that a node's log cannot be read, unless this warning was already printed for that node.
     fn warn_missing(&mut self, session: &ClusterSession, line: &v1::LogLine) {
         if self.missing.insert(line.node.clone()) {
             let text = String::from_utf8_lossy(&line.text);
@@ -198,14 +198,14 @@ fn painted(paint: Paint, line: &v1::LogLine, text: &str) -> String {
     paint.one_of(number.unwrap_or(0), text)
 }
 
-/// Replaces control characters except tabs with `?`, because a log must not control the terminal.
+/// Replaces control characters except tabs with `?`, so that a log cannot control the terminal.
 fn for_terminal(text: &[u8]) -> Vec<u8> {
     let text = String::from_utf8_lossy(text);
     text.trim_end_matches('\r').chars().map(|c| if c.is_control() && c != '\t' { '?' } else { c }).collect::<String>().into_bytes()
 }
 
-/// How much of each task's log was printed, to skip lines that come a second time. For visitors' requests, the position is kept per node,
-/// not per task.
+/// Records how much of each task's log was printed, so that the command can skip lines that arrive a second time. For visitors' requests,
+/// the position is kept per node, not per task.
 #[derive(Default)]
 struct Seen {
     printed_to: BTreeMap<String, u64>,
@@ -253,14 +253,14 @@ mod tests {
     fn lines_that_are_sent_again_after_a_lost_connection_are_skipped() {
         let mut seen = Seen::default();
         let request = logs_request(&Project::FIRST, &Logs { follow: true, tail: Some(10), ..wanted(None) }, 0);
-        assert_eq!(seen.prepare_repeated_request(&request), request, "nothing was printed yet");
+        assert_eq!(seen.prepare_repeated_request(&request), request, "the request must stay the same while nothing has been printed");
         assert!([("web.1", 6), ("web.2", 6), ("web.1", 12)].iter().all(|(task, end)| seen.is_new(&line(task, *end))));
         let again = seen.prepare_repeated_request(&request);
         assert_eq!((again.since_ms, again.tail, again.follow), (20_012, 0, true));
         let came = [("web.1", 6), ("web.2", 6), ("web.3", 6), ("web.1", 12), ("web.1", 18), ("web.2", 12)];
         let new: Vec<_> = came.into_iter().filter(|(task, end)| seen.is_new(&line(task, *end))).collect();
         assert_eq!(new, [("web.3", 6), ("web.1", 18), ("web.2", 12)]);
-        assert!(seen.is_new(&line("web.1", 6)), "a log that was emptied begins anew");
+        assert!(seen.is_new(&line("web.1", 6)), "after a log was emptied, its lines must count as new");
     }
 
     #[test]

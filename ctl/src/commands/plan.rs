@@ -17,10 +17,10 @@ use agent::model::project::Project;
 use proto::Spawner;
 use proto::v1;
 
-/// The sign of a change that happens later, and that `disco apply` does not make.
+/// In a plan, this sign marks a change that happens later rather than during `disco apply`, such as a change of a service's Unix user.
 pub const LATER: &str = "!";
 
-/// Shows what `disco apply` would change or, before there is a cluster, what `disco bootstrap` would create.
+/// Shows what `disco apply` would change. If there is no cluster yet, shows what `disco bootstrap` would create.
 pub async fn before_or_after(global: &Global, out: Out, spawner: &Spawner) -> Result<Exit, Failure> {
     let context = Context::new(global)?;
     if context.socket.is_none() && context.cluster()?.is_none() && Script::is_there(&context) {
@@ -39,7 +39,7 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     }
     let v1::PlanReply { changes: all, local_images, open_ports, .. } = reply;
     if !local_images.is_empty() {
-        session.out.say(format!("not compared: {}; `disco apply` first makes new images of them", local_images.join(", ")));
+        session.out.say(format!("not compared: {}; `disco apply` first creates new images from them", local_images.join(", ")));
     }
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));

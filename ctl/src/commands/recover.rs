@@ -1,11 +1,11 @@
 //! `disco recover`: lets the cluster continue after a majority of its managers was lost for good.
 //!
-//! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log continues
-//! alone.
+//! The command asks every known manager where its log ends and which managers it cannot reach. The manager with the newest log (the
+//! survivor) continues alone.
 //!
-//! Managers that do not answer may still run. If they formed a majority again later, there would be two clusters. So the provider must
-//! confirm that the instances of these managers are terminated, and also show that the survivor's instance runs. Otherwise the user must
-//! confirm that those managers are gone, by typing the cluster's name.
+//! Managers that do not answer may still be running. If they formed a majority again later, there would be two clusters. So the provider
+//! must confirm two things: that their instances are terminated, and that the survivor's instance is running. If the provider cannot
+//! confirm both, the user must type the cluster's name to confirm that those managers are gone.
 
 use super::session::ClusterSession;
 use crate::cluster::client::{CallError, Client, TimeLimits};
@@ -31,7 +31,7 @@ const TIME_LIMITS: TimeLimits = TimeLimits { unreached: Duration::from_secs(2), 
 const CONSENT_BYTES_MAX: u64 = 256;
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option<String>) -> Result<Exit, Failure> {
-    // Hold the lock: no bootstrap may start instances meanwhile, and no second recovery may run.
+    // Hold the folder's lock, so that neither a bootstrap (which starts instances) nor a second recovery can run at the same time.
     let _lock = if session.context.socket.is_none() { Some(session.context.lock()?) } else { None };
     let (mut clients, asked) = clients(&session, spawner)?;
     let (mut found, mut silent) = (Vec::new(), Vec::new());
@@ -57,13 +57,13 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, consent: Option
     let names: Vec<String> = lost.iter().map(|n| format!("{} ({})", n.name, n.address)).collect();
     silent.iter().for_each(|who| session.out.say(format!("no answer from {who}")));
     session.out.say(format!("{} has the newest log of those that answer: it ends at index {}", survivor.name, survivor.last_index));
-    session.out.say("newer changes that only the lost managers had are lost");
+    session.out.say("newer changes are lost if only the lost managers had them");
     session.out.say(format!("lost managers, which will be removed: {}", names.join(", ")));
     if let Some(words) = confirmed_by_provider(&session, &mut clients[place], &survivor.node, &lost).await? {
         session.out.say(words);
     } else if !consented(&mut session, spawner, consent, &asked[place]).await? {
         return Err(
-            Failure::negative("nothing was changed").hint("give the cluster's name with --consent if the lost managers never come back")
+            Failure::negative("nothing was changed").hint("if the lost managers are gone for good, confirm with --consent CLUSTER_NAME")
         );
     }
     let mut note = Note::begin(&session, &survivor.name, &names)?;
@@ -89,8 +89,8 @@ fn survivor_of(reply: &v1::RecoverReply) -> Survivor<String> {
     Survivor { node: reply.node.clone(), last_term: reply.last_term, last_index: reply.last_index, missing }
 }
 
-/// The folder's journal; `None` with `--socket` or in a folder that did not create the cluster. Before the recovery begins, this journal
-/// records which managers are given up.
+/// The folder's journal. Before the recovery begins, the command records there which managers it is going to remove. The journal is `None`
+/// with `--socket`, and in a folder that did not create the cluster.
 struct Note(Option<Journal>);
 
 impl Note {
@@ -126,7 +126,7 @@ fn clients(session: &ClusterSession, spawner: &Spawner) -> Result<(Vec<Client>, 
     Ok((clients, addresses))
 }
 
-/// A message for the person if the provider confirms that the instances of all lost managers are gone; otherwise `None`.
+/// Returns a message for the user if the provider confirms that the instances of all lost managers are gone; otherwise `None`.
 async fn confirmed_by_provider(
     session: &ClusterSession,
     client: &mut Client,
@@ -136,8 +136,8 @@ async fn confirmed_by_provider(
     let Some((cluster, id)) = session.context.own_cluster()?.and_then(|c| Some((c.clone(), c.cluster_id()?))) else { return Ok(None) };
     let provider = machines_of(&session.context, id, &cluster)?;
     let seen = provider.describe().map_err(|e| Failure::error(WHAT).caused_by(&e))?;
-    // The provider must show the survivor's own instance, too: with another account's credentials, the provider shows no instances, even if
-    // all of them run.
+    // The provider must show the survivor's own instance, too: with another account's credentials, it would show no instances, even if they
+    // were all running.
     let status = client.status(true).await.ok();
     let own_instance = status.and_then(|status| status.nodes.into_iter().find(|node| node.id == survivor)?.instance);
     let gone = own_instance.is_some_and(|own_instance| are_gone(&seen, &own_instance, lost));

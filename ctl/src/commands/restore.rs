@@ -1,6 +1,6 @@
-//! `disco restore FILE`: makes a new cluster as `disco bootstrap` does, with the content of a backup and the newest copies of its volumes.
+//! `disco restore FILE`: creates a new cluster, as `disco bootstrap` does, and fills it from a backup and the newest copies of the volumes.
 //!
-//! Each step can be repeated, so the same command continues after an interruption.
+//! Each step can be repeated, so running the same command again continues an interrupted restore.
 
 use super::{backup_file, bootstrap};
 use crate::args::Global;
@@ -69,12 +69,12 @@ async fn confirm(project: &Project, backup: &ClusterBackup, yes: bool) -> Result
     if backup.state.sets_dns() {
         project.out.say("warning: the new cluster at once points the DNS records of all public names to itself");
     }
-    let question = "If that cluster still runs, its services will run twice. Restore it on the machines of client.js?";
+    let question = "If the old cluster still runs, its services will run twice. Restore it on the machines that client.js describes?";
     if ask(project.out, yes, question).await? { Ok(()) } else { Err(Failure::negative("nothing was changed")) }
 }
 
-/// Sends the images and files that cluster.js takes from this folder, because only the old managers had them. The cluster keeps the modules
-/// from the backup.
+/// Sends the images and files that cluster.js takes from this folder, because the backup does not contain them. Does not send cluster.js
+/// itself: the cluster keeps the script from the backup.
 async fn send_images(project: &mut Project) -> Result<(), Failure> {
     if !Modules::are_there(&project.context) {
         return Ok(());
@@ -83,17 +83,19 @@ async fn send_images(project: &mut Project) -> Result<(), Failure> {
     load::send_local(project, &own, &mut modules).await
 }
 
-/// The volumes that are still on a node of the old cluster.
+/// The volumes that are still assigned to a node of the old cluster.
 fn unfilled(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.volumes.iter().filter(|volume| !status.nodes.iter().any(|node| node.id == volume.node))
 }
 
-/// The volumes whose data is arriving from a copy. If a copy has failed, its data is deleted at once.
+/// The volumes whose data is arriving from a copy. Until the data is complete, the status lists them in `given_up_volumes`. The check of
+/// `deleted_ms` excludes failed transfers, whose data the cluster deletes at once.
 fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
     status.given_up_volumes.iter().filter(|volume| volume.from_copy && volume.deleted_ms > volume.made_ms)
 }
 
-/// Lets the cluster fill each volume from its newest copy, and waits until each has its data or has failed. Returns the last status.
+/// Tells the cluster to fill each volume from its newest copy, and waits until each transfer has finished or failed. Returns the last
+/// status.
 async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {
@@ -117,9 +119,9 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
     }
 }
 
-/// Chooses a node for each volume that has none yet. The volumes of one old node stay together, because a service needs all its volumes on
-/// one node. The choice prefers nodes with the old node's labels, then the node with the old node's name, then the node with the fewest
-/// volumes.
+/// Chooses a node for each volume that has none yet. Volumes that shared a node in the old cluster stay together, because a service needs
+/// all its volumes on one node. The choice prefers nodes with the old node's labels, then the node with the old node's name, then the node
+/// with the fewest volumes.
 fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v1::Node)> {
     let old_node = |volume: &v1::Volume| Some(old.volume(&volume.name)?.node);
     let placed = status.volumes.iter().chain(arriving(status));
@@ -140,9 +142,9 @@ fn places<'a>(old: &State, status: &'a v1::Status) -> Vec<(&'a v1::Volume, &'a v
 
 /// Data that the restored cluster does not have.
 struct Lack {
-    /// What it is, and what a person can do.
+    /// A message that names the missing data and says what the user can do.
     text: String,
-    /// The services that wait for it.
+    /// The services that wait for this data.
     services: Vec<String>,
 }
 

@@ -1,4 +1,4 @@
-//! A command's access to the cluster, and what all commands do with an answer.
+//! A command's connection to the cluster, and the reply handling that all commands share.
 
 use crate::args::Global;
 use crate::cluster::client::{CallError, Client, Roster};
@@ -33,8 +33,8 @@ impl ClusterSession {
         modules::project(&self.context)
     }
 
-    /// The status, and how much memory and processor time the nodes use. People need the status most when there is no leader. So in that
-    /// case, this asks a node for its own copy, which may be out of date.
+    /// Returns the cluster's status, and how much memory and processor time the nodes use. Users need the status most when there is no
+    /// leader. So if the normal read fails, this function asks a node for its local copy of the status, which may be out of date.
     ///
     /// # Errors
     /// No node answers, or this folder has no access.
@@ -47,9 +47,9 @@ impl ClusterSession {
         Ok((status, self.client.usage().await?))
     }
 
-    /// Stores what later commands need from this status, and renews this folder's certificate if that is due. A folder whose commands never
-    /// call this loses its access when the certificate expires. Best effort: an error here is only a warning, because the command has its
-    /// answer.
+    /// Saves the parts of this status that later commands need, and renews this folder's certificate if that is due. Commands must call
+    /// this function; otherwise the folder loses its access when the certificate expires. An error here is only a warning, because the
+    /// command's own request has already succeeded.
     pub async fn remember(&mut self, status: &v1::Status) {
         if self.context.socket.is_some() {
             return;
@@ -67,7 +67,7 @@ impl ClusterSession {
         }
     }
 
-    /// Stores the digest of the modules that this folder sent last. Best effort: an error here is only a warning.
+    /// Stores the digest of the modules that this folder has most recently sent. Best effort: an error here is only a warning.
     pub fn note_pushed(&self, modules: &Modules) {
         if self.context.socket.is_none()
             && let Err(failure) = self.context.write_pushed(&modules.digest())
@@ -76,7 +76,7 @@ impl ClusterSession {
         }
     }
 
-    /// Prints the result of a change: `words`, or its log index with `--json`.
+    /// Prints the result of a change: normally `words`, but with `--json` the change's log index.
     ///
     /// # Errors
     /// Standard output cannot be written.

@@ -18,21 +18,22 @@ const EVERY: Duration = Duration::from_secs(2);
 /// The values of the usage counters at one point in time.
 pub(super) struct Times {
     at: Instant,
-    /// Processor time in microseconds: of nodes by their id, and of tasks by their name.
+    /// Processor time in microseconds, keyed by node id or task name.
     busy_us: BTreeMap<String, u64>,
     requests: Counts,
 }
 
 impl Times {
     pub(super) fn of(reply: &v1::UsageReply) -> Times {
-        // Leave out nodes that do not answer now. Otherwise such a node would seem to have used all its processor time at once when it
-        // answers again.
+        // Leave out nodes that do not answer now. Otherwise their counters would be stored as 0, and once such a node answered again, its
+        // total processor time would be attributed to a single interval.
         let nodes = reply.nodes.iter().filter(|node| node.answered).map(|node| (node.node.clone(), node.busy_us));
         let tasks = reply.nodes.iter().flat_map(|node| node.tasks.iter().map(|task| (task.task.clone(), task.busy_us)));
         Times { at: Instant::now(), busy_us: nodes.chain(tasks).collect(), requests: Counts::of(reply) }
     }
 
-    /// How much of one processor the node or task has used since `before`, in percent. `None`: `before` does not contain it.
+    /// How much of one processor the node or task has used since `before`, in percent. `None`: one of the two measurements lacks that node
+    /// or task.
     pub(super) fn percent(&self, before: &Times, name: &str) -> Option<u64> {
         let used = self.busy_us.get(name)?.saturating_sub(*before.busy_us.get(name)?);
         let passed = self.at.duration_since(before.at).as_micros().max(1);
@@ -40,7 +41,7 @@ impl Times {
     }
 }
 
-/// On a terminal, the command measures until a person interrupts it. Otherwise it measures once.
+/// On a terminal, the command measures until the user interrupts it. Otherwise it measures once.
 pub async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
     let cannot = "cannot measure what nodes and tasks use";
     let live = std::io::stdout().is_terminal() && !session.out.json;

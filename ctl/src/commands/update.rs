@@ -1,5 +1,5 @@
-//! `disco service update`: makes each service run the newest image that has its image name. From time to time, a registry points a name
-//! like `nginx:1` at a newer image.
+//! `disco service update`: makes each service run the image that its image name currently refers to. From time to time, a registry points a
+//! name like `nginx:1` at a newer image.
 
 use super::session::ClusterSession;
 use crate::cluster::rollout;
@@ -22,7 +22,7 @@ pub async fn run(mut session: ClusterSession, services: Vec<String>, wait: bool)
         }
         let op = Op::ServiceImage(v1::ServiceImage { service: name.clone(), name: newest.name.clone(), digest: newest.digest });
         session.client.write(op).await.map_err(|e| e.failure(cannot))?;
-        session.out.say(format!("{name}: a newer {}", plain(&newest.name)));
+        session.out.say(format!("{name}: found a newer {}", plain(&newest.name)));
         updated.push(name);
     }
     if wait && !updated.is_empty() {

@@ -1,4 +1,5 @@
-//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node.
+//! `disco volume ls | inspect | rm | restore | move`: folders with data, each on one node. To "give up" a volume means to remove it from
+//! the cluster. Its node keeps the data for a time (normally 7 days), so that the user can bring the volume back.
 
 use super::backup::{self, Target};
 use super::import;
@@ -51,7 +52,8 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let project = session.project()?;
     let volume = find(&status.volumes, &project, name).or_else(|| find_given_up(&status.given_up_volumes, &project, name));
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
-    // A name that begins with `/` is a node's own folder. The cluster does not manage such folders, so it does not measure their data.
+    // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The cluster does not manage such folders, so it
+    // does not measure their data.
     let data = if volume.name.starts_with('/') || !screen::is_usable(volume) {
         None
     } else {
@@ -86,7 +88,7 @@ async fn copies(mut session: ClusterSession, name: &str) -> Result<Exit, Failure
     Ok(Exit::Done)
 }
 
-/// Shows the password of each repository with copies of the volume.
+/// Shows the password for each repository that holds copies of the volume.
 async fn password(mut session: ClusterSession, name: &str) -> Result<Exit, Failure> {
     let what = format!("cannot show the password of the copies of volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -127,7 +129,7 @@ async fn look(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::V
     let ask = v1::VolumeAsk { name: volume.name.clone(), number: volume.number, work: "look".into(), ..Default::default() };
     // The request stays open until `_input` is dropped.
     let (_input, inputs) = async_channel::bounded(1);
-    let failed = "its node does not say how much data it has";
+    let failed = "its node does not report the size of the data";
     let mut replies = session.client.volume(ask, inputs).await.map_err(|error| error.failure(failed))?;
     match replies.message().await {
         Ok(Some(v1::VolumeOutput { output: Some(Output::Data(data)) })) => Ok(data),
@@ -144,9 +146,10 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         let volume = find_given_up(&status.given_up_volumes, &project, name).filter(|_| name.contains('.'));
         return delete(session, volume.ok_or_else(|| unknown(&status, name))?, &status, yes).await;
     };
-    // The cluster never deletes a folder of a node.
+    // The cluster never deletes a bind-mounted folder.
     let stays = volume.name.starts_with('/');
-    // After `disco restore`, a volume that is not filled yet is on a node of the old cluster.
+    // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the volume refers to a node of the old
+    // cluster, and the status does not list that node.
     let has_data = volume.disk.is_some() || status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
         (true, _) => "The folder stays",
@@ -163,7 +166,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     session.changed(&reply, format!("volume {} is removed{back}", volume.name))
 }
 
-/// Deletes the data of a volume that was given up before.
+/// Deletes the data of a volume that has already been given up.
 async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, yes: bool) -> Result<Exit, Failure> {
     let name = screen::numbered(volume);
     let question = format!("Delete the data of {name} on {} now? Nothing brings it back.", screen::place_of(volume, status));
@@ -175,7 +178,7 @@ async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::S
     session.changed(&reply, format!("the data of {name} is deleted"))
 }
 
-/// Brings back a volume that was given up, or else makes one from a copy.
+/// Brings back a volume that was given up, or else restores a volume from a copy.
 async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) -> Result<Exit, Failure> {
     let what = format!("cannot bring volume `{name}` back");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -189,7 +192,7 @@ async fn restore(mut session: ClusterSession, name: &str, target: Target<'_>) ->
     let yes = target.yes;
     let present = status.volumes.iter().find(|present| present.name == volume.name);
     if let Some(present) = present {
-        let question = format!("There is another {}. Give it up for this one?", screen::sentence(present, &status));
+        let question = format!("There is another {}. Give it up and restore the old one?", screen::sentence(present, &status));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));
         }
@@ -220,7 +223,7 @@ async fn refill(mut session: ClusterSession, name: &str, from: &str, to: Option<
     import::run(session, name, from, to.or(own), present.is_some()).await
 }
 
-/// Lets the cluster move a volume, and waits for the result.
+/// Tells the cluster to move a volume, and waits for the result.
 async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) -> Result<Exit, Failure> {
     let what = format!("cannot move volume `{name}`");
     let status = session.client.status(false).await.map_err(|e| e.failure(what.as_str()))?;
@@ -268,14 +271,14 @@ fn unknown(status: &v1::Status, name: &str) -> Failure {
     }
 }
 
-/// Finds a volume by the short name that this project uses for it, or by its full name. Never returns a volume of another project that has
-/// the same short name: the command would delete the wrong data. For a node's own folder, the name is its absolute path.
+/// Finds a volume by the short name that this project uses for it, or by its full name. A short name never matches another project's
+/// volume, because otherwise a command could delete the wrong data. For a bind-mounted folder, the name is its absolute path.
 fn find<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let full = if name.starts_with('/') { name.to_owned() } else { project.full_name(name) };
     volumes.iter().find(|volume| volume.name == full)
 }
 
-/// Finds a given-up volume by `NAME.NUMBER`, or the newest one of this name.
+/// Finds a given-up volume by `NAME.NUMBER`. Without a number, finds the most recently given-up volume of that name.
 fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -> Option<&'a v1::Volume> {
     let (name, number) = match name.rsplit_once('.') {
         Some((name, number)) => (name, Some(number.parse::<u64>().ok()?)),
@@ -283,12 +286,12 @@ fn find_given_up<'a>(volumes: &'a [v1::Volume], project: &Project, name: &str) -
     };
     let full = project.full_name(name);
     let named = volumes.iter().filter(|volume| volume.name == full && volume.import.is_none());
-    // The data that a move or a replacement left behind is outdated, so it can be selected only by its number.
+    // Data left behind by a move or a replacement is outdated, so it can be selected only by its number.
     let is_meant = |volume: &&v1::Volume| number.map_or(volume.deleted_ms > 0 && !volume.replaced, |number| volume.number == number);
     named.filter(is_meant).max_by_key(|volume| volume.deleted_ms)
 }
 
-/// Gives up a volume after a person has agreed, even if services use it.
+/// Gives up a volume, even if services use it. Call this only after the user has agreed.
 pub async fn give_up(session: &mut ClusterSession, volume: &v1::Volume) -> Result<v1::WriteReply, CallError> {
     let op = write_request::Op::VolumeRemove(v1::VolumeRemove { name: volume.name.clone(), used: true });
     session.client.write(op).await

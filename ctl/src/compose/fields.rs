@@ -1,8 +1,8 @@
-//! Reads single values of a Compose file. Each error names the file and line, and says what is allowed there.
+//! Reads individual values in a Compose file. Each error names the file and line, and says what is allowed there.
 
 use super::yaml::{Node, Place, Text, Value};
 
-/// What `yes` and `no` can look like. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
+/// The accepted spellings of true and false. YAML 1.1 has more forms than YAML 1.2, and people use all of them.
 const YES: [&str; 4] = ["true", "yes", "on", "1"];
 const NO: [&str; 4] = ["false", "no", "off", "0"];
 
@@ -18,7 +18,7 @@ impl Node {
     pub fn text(&self) -> Result<&Text, String> {
         match &self.value {
             Value::Text(text) => Ok(text),
-            _ => Err(self.place.error("this must be a text")),
+            _ => Err(self.place.error("this must be a string")),
         }
     }
 
@@ -32,7 +32,7 @@ impl Node {
             Value::List(items) => items.iter().map(|item| Ok((&item.place, item.text()?))).collect(),
             Value::Text(text) => Ok(vec![(&self.place, text)]),
             Value::Null => Ok(Vec::new()),
-            Value::Map(_) => Err(self.place.error("this must be a list of texts")),
+            Value::Map(_) => Err(self.place.error("this must be a list of strings")),
         }
     }
 
@@ -83,7 +83,7 @@ impl Node {
                 };
                 items.iter().map(pair).collect()
             }
-            Value::Text(_) => Err(self.place.error("this must be a map, or a list of texts like `NAME=VALUE`")),
+            Value::Text(_) => Err(self.place.error("this must be a map, or a list of strings like `NAME=VALUE`")),
         }
     }
 
@@ -98,22 +98,22 @@ impl Node {
 
     pub fn number<T: std::str::FromStr>(&self) -> Result<T, String> {
         let text = self.string()?;
-        text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is no number that is allowed here")))
+        text.trim().parse().map_err(|_| self.place.error(format!("`{text}` is not a valid number for this field")))
     }
 
     /// A duration like `1m30s`, in milliseconds.
     pub fn duration_ms(&self) -> Result<u64, String> {
         let text = self.string()?;
-        duration_ms(&text).ok_or_else(|| self.place.error(format!("`{text}` is no duration like `30s` or `1m30s`")))
+        duration_ms(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a duration like `30s` or `1m30s`")))
     }
 
     /// A size like `64m`, in bytes.
     pub fn size(&self) -> Result<u64, String> {
         let text = self.string()?;
-        size(&text).ok_or_else(|| self.place.error(format!("`{text}` is no size like `64m` or `1gb`")))
+        size(&text).ok_or_else(|| self.place.error(format!("`{text}` is not a size like `64m` or `1gb`")))
     }
 
-    /// A command line: a list of words, or a text that is split as a shell does it.
+    /// A command line: a list of words, or a string that is split into words the way a shell would.
     pub fn words(&self) -> Result<Vec<Text>, String> {
         let Value::Text(line) = &self.value else {
             return Ok(self.texts()?.into_iter().map(|(_, text)| text.clone()).collect());
@@ -142,7 +142,7 @@ fn duration_ms(text: &str) -> Option<u64> {
     Some(ms.round() as u64)
 }
 
-/// Docker's units are powers of 1024, with one to three letters: `64m`, `64MB`, `64MiB`.
+/// Docker's units are powers of 1024, and are written with one to three letters: `64m`, `64MB`, `64MiB`.
 fn size(text: &str) -> Option<u64> {
     let text = text.trim().to_ascii_lowercase();
     let end = text.find(|c: char| !c.is_ascii_digit() && c != '.').unwrap_or(text.len());
@@ -158,7 +158,8 @@ fn size(text: &str) -> Option<u64> {
     Some((number * 1024_f64.powi(power)).round() as u64)
 }
 
-/// Splits a command line into words. As in Compose, only quotes and backslashes work as in a shell. `None`: a quote is not closed.
+/// Splits a command line into words. Like Compose, this supports quotes and backslashes, but no other shell syntax. `None`: a quote is not
+/// closed.
 fn shell_words(line: &Text) -> Option<Vec<Text>> {
     let (mut words, mut word) = (Vec::new(), None::<Text>);
     let mut quote = None;

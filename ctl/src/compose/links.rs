@@ -1,15 +1,17 @@
-//! Links between the services of a stack: those on a common network find each other by name, as with Docker.
+//! Computes the links between the services of a stack (a Compose file). As with Docker, services on a common network find each other by
+//! name.
 
 use super::service::{Member, Network};
 use std::collections::BTreeMap;
 
-/// Maps each host name that a service can use to the service that the name refers to.
+/// The host names that one service can use. Maps each name to the service that it refers to.
 pub type Links = BTreeMap<String, String>;
 
-/// For each network that other stacks can join: its services, and their names in it.
+/// The networks that other stacks can join. The outer key is the network's name and the inner key is a service's name. The value lists that
+/// service's host names in the network.
 pub type SharedNetworks = BTreeMap<String, BTreeMap<String, Vec<String>>>;
 
-/// The links of each service. `members`: the services' names inside the stack, and their networks.
+/// Returns the links of each service. `members`: each service's name inside the stack, with the service's networks.
 pub fn between(members: &[(&str, &Member)], full_name: &dyn Fn(&str) -> String) -> Vec<Links> {
     let links_of = |(name, member): &(&str, &Member)| {
         let mut links = Links::new();
@@ -19,7 +21,7 @@ pub fn between(members: &[(&str, &Member)], full_name: &dyn Fn(&str) -> String) 
         let reachable = others
             .flat_map(|(other, member)| member.networks.iter().filter(|network| common(network)).map(move |network| (other, network)));
         let reachable: Vec<(&&str, &Network)> = reachable.collect();
-        // The name of a service takes precedence over the alias of another one.
+        // The name of a service takes precedence over the alias of another service.
         let names = reachable.iter().map(|(other, _)| ((**other).to_owned(), full_name(other)));
         let aliases = reachable.iter().flat_map(|(other, network)| network.names.iter().map(|alias| (alias.clone(), full_name(other))));
         for (alias, service) in calls.chain(names).chain(aliases).filter(|(alias, _)| alias != name) {

@@ -1,4 +1,5 @@
-//! Puts a stack together from its files: the Compose file, its override file, and the files that it includes and extends.
+//! Assembles a stack (the services of one Compose project) from its files: the Compose file, its override file, and the files that
+//! `include` and `extends` refer to.
 
 use super::env_file;
 use super::merge;
@@ -17,7 +18,7 @@ const OVERRIDES: [&str; 4] =
 /// The maximum length of a chain of `include` or `extends`.
 const DEPTH_MAX: usize = 16;
 
-/// Reads a text file. Tests pass a function that needs no files.
+/// Reads a text file. Tests supply a function that reads from memory instead of the disk.
 pub type ReadText<'a> = &'a dyn Fn(&Path) -> io::Result<String>;
 
 pub struct Loader<'a> {
@@ -27,7 +28,7 @@ pub struct Loader<'a> {
     pub notes: &'a Notes,
 }
 
-/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after its folder.
+/// Whether `docker compose` finds a file with this name by itself. If so, the stack is named after the folder that contains the file.
 pub fn is_default(path: &Path) -> bool {
     path.file_name().is_some_and(|name| DEFAULTS.iter().any(|default| name == *default))
 }
@@ -46,11 +47,11 @@ pub fn plain_path(path: &Path) -> PathBuf {
 }
 
 impl Loader<'_> {
-    /// The content of the file, its override files and its included files. Each service includes the fields of the services that it
-    /// extends. `path` must be absolute.
+    /// Returns the merged content of the file, its override files and its included files. Each service inherits the fields of the services
+    /// that it extends. `path` must be absolute.
     ///
     /// # Errors
-    /// A file is missing or wrong. The message names file and line.
+    /// A file is missing or invalid. The message names the file and line.
     pub fn stack(&self, path: &Path, variables: &Variables) -> Result<Map, String> {
         let folder = path.parent().unwrap_or(Path::new("/"));
         let mut top = self.file(path, folder, variables)?;
@@ -68,7 +69,7 @@ impl Loader<'_> {
     /// Returns `variables` plus the variables of the file at `path`, such as `.env`. A variable that is known already keeps its value.
     ///
     /// # Errors
-    /// The file exists and cannot be read, or one of its lines is wrong.
+    /// The file exists and cannot be read, or one of its lines is invalid.
     pub fn with_env(&self, variables: &Variables, path: &Path) -> Result<Variables, String> {
         let text = match (self.read)(path) {
             Err(e) if e.kind() == io::ErrorKind::NotFound => return Ok(variables.clone()),
@@ -79,7 +80,7 @@ impl Loader<'_> {
         Ok(variables.or(lines.into_iter().filter_map(|line| Some((line.name, line.value?))).collect::<BTreeMap<_, _>>()))
     }
 
-    /// How messages show a path.
+    /// Formats a path for use in messages.
     pub fn name_of(&self, path: &Path) -> String {
         path.strip_prefix(self.project).unwrap_or(path).display().to_string()
     }
@@ -102,7 +103,7 @@ impl Loader<'_> {
     fn complete(&self, mut top: Map, variables: &Variables, depth: usize) -> Result<Map, String> {
         for item in top.take("include").map_or(Ok(Vec::new()), |entry| items(entry.value))? {
             if depth > DEPTH_MAX {
-                return Err(item.place.error(format!("more than {DEPTH_MAX} files include each other")));
+                return Err(item.place.error(format!("`include` is nested more than {DEPTH_MAX} levels deep")));
             }
             for section in self.included(&item, variables, depth)?.0 {
                 self.add_section(&mut top, section)?;
@@ -150,7 +151,7 @@ impl Loader<'_> {
         self.complete(top, &known, depth + 1)
     }
 
-    /// Adds a section of an included file. As in Compose, two services with the same name are an error.
+    /// Adds a section of an included file. As in Compose, it is an error if two services have the same name.
     fn add_section(&self, top: &mut Map, section: Entry) -> Result<(), String> {
         let Some(own) = top.0.iter_mut().find(|entry| entry.name == section.name) else {
             top.0.push(section);
@@ -160,7 +161,7 @@ impl Loader<'_> {
         for item in more.0 {
             match own.0.iter().find(|known| known.name == item.name) {
                 Some(known) if section.name == "services" => {
-                    return Err(item.place.error(format!("the included service `{}` is there already: {}", item.name, known.place)));
+                    return Err(item.place.error(format!("the included service `{}` is already defined at {}", item.name, known.place)));
                 }
                 Some(_) => {}
                 None => own.0.push(item),
@@ -174,7 +175,7 @@ impl Loader<'_> {
         let Some(Entry { value: extends, .. }) = service.take("extends") else { return Ok(service) };
         let place = &extends.place;
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("more than {DEPTH_MAX} services extend each other")));
+            return Err(place.error(format!("`extends` is nested more than {DEPTH_MAX} levels deep")));
         }
         let text = |map: &Map, name: &str| match map.get(name).map(|node| &node.value) {
             Some(Value::Text(text)) => Some(text.text.clone()),

@@ -1,7 +1,7 @@
-//! Turns a Compose file into declarations of services. People need not change the file for this.
+//! Turns a Compose file into declarations of services. Users do not have to adapt the file to Disco.
 //!
-//! `disco` reads the file; nodes get only the result. A stack `blog` with the service `db` declares the service `blog-db`. The other
-//! services of the stack reach it under the name `db`.
+//! `disco` reads the file; nodes get only the result. The services of one Compose file are called a stack. A stack `blog` with the service
+//! `db` declares the service `blog-db`. The other services of the stack reach it under the name `db`.
 
 mod env_file;
 mod fields;
@@ -35,13 +35,13 @@ pub struct Stack {
     pub name: String,
     /// The path inside the project folder.
     pub file: String,
-    /// Each service's name in the project, and its declaration as `cluster.service` takes it.
+    /// Each service's name in the project, and its declaration in the form that `cluster.service` expects.
     pub services: Vec<(String, Options<String, Json>)>,
     /// The networks that other stacks can join.
     pub networks: links::SharedNetworks,
-    /// The private values by the names of their secrets. The declarations have only the names.
+    /// Maps the name of each secret to its value. The declarations contain only the names of the secrets.
     pub secrets: BTreeMap<String, String>,
-    /// Which parts of the file have no effect here.
+    /// Warnings about the parts of the file that have no effect in Disco.
     pub warnings: Vec<String>,
 }
 
@@ -59,11 +59,11 @@ pub fn is_compose(name: &str) -> bool {
     [".yaml", ".yml"].iter().any(|end| name.ends_with(end))
 }
 
-/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the variables
-/// of `disco` itself. `read` reads a text file.
+/// Reads the stack of a file. `project`: the absolute path of the project folder, to which `file` is relative. `environment`: the
+/// environment variables of the `disco` process. `read` reads a text file.
 ///
 /// # Errors
-/// The file is wrong, or needs something that Disco does not have. The message names file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, read: ReadText) -> Result<Stack, String> {
     let notes = Notes::default();
     let loader = Loader { project, read, notes: &notes };
@@ -72,7 +72,7 @@ pub fn read(project: &Path, file: &str, environment: BTreeMap<String, String>, r
     let fallback = if is_default(&path) { folder.file_name() } else { path.file_stem() };
     let fallback = stack_name(&fallback.unwrap_or_default().to_string_lossy());
     let variables = loader.with_env(&Variables::default().or(environment), &folder.join(".env"))?;
-    // Compose sets this variable, and files use it for names.
+    // Compose sets this variable, and Compose files use it to build names.
     let variables = variables.or([("COMPOSE_PROJECT_NAME".to_owned(), fallback.clone())].into());
     let top = loader.stack(&path, &variables)?;
     let name = match top.get("name") {

@@ -1,6 +1,7 @@
 //! Replaces variables in texts, with the grammar of Compose: `$A`, `${A}`, `${A:-default}`, `${A:?error}`, `${A:+other}` and `$$`.
 //!
-//! Without the colon, an empty value counts as a value. Defaults may contain variables.
+//! The forms with a colon treat an empty variable as unset. The forms without the colon, like `${A-default}`, treat it as set. Defaults may
+//! contain variables.
 
 use super::notes::Notes;
 use super::yaml::{Map, Node, Place, Text, Value};
@@ -10,7 +11,7 @@ use std::rc::Rc;
 /// The maximum nesting depth of defaults.
 const DEPTH_MAX: usize = 32;
 
-/// Values of variables. An earlier set takes precedence over a later one.
+/// Several sets of variables with their values. An earlier set takes precedence over a later one.
 #[derive(Clone, Debug, Default)]
 pub struct Variables(Vec<Rc<BTreeMap<String, String>>>);
 
@@ -27,7 +28,7 @@ impl Variables {
     /// Replaces the variables in all texts below this node. The keys of maps stay as they are, as in Compose.
     ///
     /// # Errors
-    /// A variable is malformed, or it is required and has no value. The message begins with file and line.
+    /// A variable is malformed, or it is required and has no value. The message begins with the file and line.
     pub fn fill(&self, node: &mut Node, notes: &Notes) -> Result<(), String> {
         let Node { place, value, .. } = node;
         match value {
@@ -52,7 +53,7 @@ impl Variables {
     }
 }
 
-/// Replaces the variables in a text. `unset` gets the names of those that have neither a value nor a default.
+/// Replaces the variables in a text. Adds to `unset` the names of the variables that have neither a value nor a default.
 ///
 /// # Errors
 /// A variable is malformed, or it is required and has no value.
@@ -70,7 +71,7 @@ struct Expansion<'a> {
 impl Expansion<'_> {
     fn pieces(&mut self, text: &str, into: &mut Text, depth: usize) -> Result<(), String> {
         if depth > DEPTH_MAX {
-            return Err(format!("more than {DEPTH_MAX} defaults contain each other"));
+            return Err(format!("defaults are nested more than {DEPTH_MAX} levels deep"));
         }
         let mut rest = text;
         while let Some(at) = rest.find('$') {
@@ -87,7 +88,7 @@ impl Expansion<'_> {
                 let name = name_at_start(after);
                 if name.is_empty() {
                     return Err(format!(
-                        "`${}` is no variable; write `$$` for a dollar sign",
+                        "`${}` is not a variable; write `$$` for a dollar sign",
                         after.chars().next().map_or(String::new(), String::from)
                     ));
                 }
@@ -119,7 +120,7 @@ impl Expansion<'_> {
         }
         let operator = [":-", ":?", ":+", "-", "?", "+"].into_iter().find(|operator| rest.starts_with(operator));
         let Some(operator) = operator else {
-            return Err(format!("`${{{inside}}}` is no variable: after the name comes one of :- - :? ? :+ +"));
+            return Err(format!("`${{{inside}}}` is not a valid variable: the name must be followed by one of :- - :? ? :+ +"));
         };
         let argument = &rest[operator.len()..];
         let value = (self.value_of)(name).filter(|value| !(operator.starts_with(':') && value.is_empty()));

@@ -1,6 +1,6 @@
-//! Reads YAML into a tree in which each value knows its file and line, so that every message about a Compose file can name them.
+//! Reads YAML into a tree in which each value stores its file and line, so that every message about a Compose file can name the location.
 //!
-//! Aliases are replaced by what their anchors name, and merge keys (`<<`) by the entries that they add.
+//! Each alias is replaced by the value of its anchor. Each merge key (`<<`) is replaced by the entries that it adds.
 
 use saphyr_parser::{Event, Parser, ScalarStyle, ScanError, Span, StrInput, Tag as YamlTag};
 use std::collections::BTreeMap;
@@ -9,7 +9,7 @@ use std::ops::Range;
 use std::path::PathBuf;
 use std::rc::Rc;
 
-/// Maximum number of values in a file. An alias counts as all values that it stands for: otherwise, a few nested aliases could fill the
+/// Maximum number of values in a file. Values are counted after aliases are expanded, because a few nested aliases could otherwise fill the
 /// memory.
 const NODES_MAX: usize = 100_000;
 /// The maximum nesting depth of lists and maps.
@@ -60,11 +60,12 @@ pub enum Value {
     Map(Map),
 }
 
-/// A text, number or boolean, as it is written. Its variables are replaced by their values.
+/// A string, number or boolean as it is written in the file, except that variables are replaced by their values.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Text {
     pub text: String,
-    /// The parts that are values of variables. They are private: the Compose file does not contain them.
+    /// The parts of the text that came from variables. These parts are treated as private (secret), because the Compose file itself does
+    /// not contain them.
     pub private: Vec<Part>,
 }
 
@@ -80,7 +81,7 @@ impl Text {
         Text { text: text.into(), private: Vec::new() }
     }
 
-    /// Whether a part of the text is the value of a variable.
+    /// Whether any part of the text came from a variable.
     pub fn is_private(&self) -> bool {
         !self.private.is_empty()
     }
@@ -91,7 +92,7 @@ impl Text {
         (part.bytes == (0..self.text.len())).then_some(&part.variable)
     }
 
-    /// Appends a text. `variable`: the variable whose value the text is.
+    /// Appends a text. If the text is the value of a variable, `variable` is that variable's name.
     pub fn push(&mut self, text: &str, variable: Option<&str>) {
         let start = self.text.len();
         self.text.push_str(text);
@@ -107,7 +108,7 @@ impl Text {
         self.private.iter().find(|part| part.bytes.contains(&at)).map(|part| part.variable.as_str())
     }
 
-    /// The text from this byte on.
+    /// The rest of the text, starting at byte offset `at`.
     pub fn after(&self, at: usize) -> Text {
         let mut rest = Text::default();
         for (index, c) in self.text[at..].char_indices() {
@@ -117,7 +118,7 @@ impl Text {
     }
 }
 
-/// A YAML tag that controls how a value is merged into the same value of an earlier file.
+/// A YAML tag that controls how a value is merged with the corresponding value in an earlier file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Tag {
     /// `!reset`: removes the value.
@@ -173,7 +174,7 @@ impl Node {
 /// Reads the documents of a file.
 ///
 /// # Errors
-/// The text is not valid YAML, or larger than the limits above. The message begins with file and line.
+/// The text is not valid YAML, or exceeds the limits above. The message begins with the file and line.
 pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
     let mut reader = Reader { parser: Parser::new_from_str(text), file: file.clone(), anchors: BTreeMap::new(), nodes: 0 };
     let mut documents = Vec::new();
@@ -189,7 +190,7 @@ pub fn parse(text: &str, file: &Rc<File>) -> Result<Vec<Node>, String> {
 struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     file: Rc<File>,
-    /// What an alias stands for, by the number that the parser gives to the anchor.
+    /// The value of each anchor, keyed by the parser's anchor id.
     anchors: BTreeMap<usize, Node>,
     nodes: usize,
 }
@@ -207,7 +208,7 @@ impl<'a> Reader<'a> {
     fn node(&mut self, event: Event<'a>, span: Span, depth: usize) -> Result<Node, String> {
         let place = self.place(span.start.line());
         if depth > DEPTH_MAX {
-            return Err(place.error(format!("more than {DEPTH_MAX} lists and maps contain each other here")));
+            return Err(place.error(format!("lists and maps are nested more than {DEPTH_MAX} levels deep here")));
         }
         let (value, anchor, tag) = match event {
             Event::Scalar(text, style, anchor, tag) => {
@@ -218,7 +219,7 @@ impl<'a> Reader<'a> {
             Event::MappingStart(anchor, tag) => (Value::Map(self.map(depth)?), anchor, tag),
             Event::Alias(anchor) => {
                 let node = self.anchors.get(&anchor).cloned();
-                let node = node.ok_or_else(|| place.error("this alias is a part of the value that it names"))?;
+                let node = node.ok_or_else(|| place.error("this alias refers to a value that contains it"))?;
                 self.nodes += node.count();
                 return self.within_limit(node);
             }
@@ -238,7 +239,7 @@ impl<'a> Reader<'a> {
         if self.nodes <= NODES_MAX {
             return Ok(node);
         }
-        Err(node.place.error(format!("the file has more than {NODES_MAX} values, if each alias counts as what it stands for")))
+        Err(node.place.error(format!("the file has more than {NODES_MAX} values after expanding its aliases")))
     }
 
     fn list(&mut self, depth: usize) -> Result<Vec<Node>, String> {
@@ -264,12 +265,12 @@ impl<'a> Reader<'a> {
             let name = match key.value {
                 Value::Text(text) => text.text,
                 Value::Null => "null".to_owned(),
-                _ => return Err(key.place.error("a name must be a text")),
+                _ => return Err(key.place.error("a key must be a string")),
             };
             match map.0.iter().find(|entry| entry.name == name) {
                 _ if name == "<<" => merged.push(value),
                 Some(first) => {
-                    return Err(key.place.error(format!("`{name}` is there twice; the first one is in line {}", first.place.line)));
+                    return Err(key.place.error(format!("`{name}` is a duplicate key; it first appears on line {}", first.place.line)));
                 }
                 None => map.0.push(Entry { name, place: key.place, value }),
             }

@@ -1,12 +1,12 @@
-//! Finds out which cluster a command is about, from the project folder and the files in its `.disco/`.
+//! Uses the project folder and the files in its `.disco/` to find out which cluster a command applies to.
 //!
 //! - `cluster.json`: the cluster's id, name and provider
 //! - `managers`: the ids of the nodes that `disco` connects to, one per line
 //! - `addresses`: the addresses of these nodes (`host:port`), one per line
 //! - `ca.crt`, `admin.crt`, `admin.key`: the cluster's CA certificate, and the folder's own certificate with its key
-//! - `stopped`: the ids of the instances that a person wants stopped
+//! - `stopped`: the ids of the instances that an administrator has stopped on purpose
 //! - `images`: the source of each image that this folder has sent (`cluster/local_images.rs`)
-//! - `pushed`: the digest of the modules that this folder sent to the cluster last
+//! - `pushed`: the digest of the modules that this folder most recently sent to the cluster
 //! - `lock` and `journal.jsonl`: see [`Context::lock`] and `journal.rs`
 //! - `instances/` for the provider `local`; for other providers, a file named after the provider: `hosts.json`, `aws.json`
 //!
@@ -27,7 +27,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-/// The steps that made the cluster. Only a folder that has made the cluster's machines, or taken them over, has this file.
+/// The name of the journal file, which records the steps that created the cluster. A folder has this file only if it created the cluster's
+/// machines or took them over.
 pub const JOURNAL: &str = "journal.jsonl";
 /// Size limit for the files of `.disco/`, except for the journal.
 const FILE_BYTES_MAX: u64 = 64 * 1024;
@@ -138,7 +139,7 @@ impl Context {
         })
     }
 
-    /// Where to look for the `discod` of other machines.
+    /// Where to look for the `discod` programs to install on other machines.
     pub fn places(&self) -> Places {
         let beside = std::env::current_exe().ok().and_then(|p| p.parent().map(Path::to_owned));
         Places { files: Vec::new(), folder: self.binaries.clone(), discod: self.discod.clone(), beside, project: Some(self.folder.clone()) }
@@ -156,7 +157,8 @@ impl Context {
         Err(Failure::error(format!("there is no private key {}", path.display())).hint("`ssh-keygen -t ed25519` makes one"))
     }
 
-    /// The path for a name in client.js: `~/` is the user's home, and other relative paths begin at the project folder.
+    /// Resolves a path from client.js. `~/` is the user's home, and other paths are relative to the project folder unless they are
+    /// absolute.
     pub fn place(&self, given: &str) -> PathBuf {
         match (given.strip_prefix("~/"), std::env::home_dir()) {
             (Some(rest), Some(home)) => home.join(rest),
@@ -176,8 +178,9 @@ impl Context {
         Ok(Some(file))
     }
 
-    /// The cluster, if this folder has made its machines or taken them over. `None` with `--socket`, and for a folder that only got
-    /// access to the cluster (`disco ca issue`): such a folder knows no machines, but that does not mean that there are none.
+    /// Returns the cluster if this folder has created its machines or taken them over. Returns `None` with `--socket`, and for a folder
+    /// that only got access through `disco ca issue`. Such a folder has no record of the cluster's machines, so callers must not conclude
+    /// that the cluster has none.
     ///
     /// # Errors
     /// `cluster.json` is damaged.
@@ -235,8 +238,8 @@ impl Context {
         self.write(MANAGERS, text.as_bytes(), 0o644)
     }
 
-    /// Writes the key first. After an interruption there may be a key without a certificate: then `disco` asks for a
-    /// certificate for this key. A renewal does not change the key, so the old and the new certificate both match it.
+    /// Writes the key first. So an interruption may leave a key without a certificate, in which case `disco` requests a certificate for
+    /// that key. A renewal does not change the key, so the old and the new certificate both match it.
     pub fn write_identity(&self, identity: &Identity) -> Result<(), Failure> {
         self.write("admin.key", identity.key_pem.as_bytes(), 0o600)?;
         self.write("ca.crt", identity.ca_pem.as_bytes(), 0o644)?;
@@ -268,8 +271,8 @@ impl Context {
                 }
                 Err(LockError::File(error)) => return Err(broken(&error)),
             };
-            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file excludes no other process, so
-            // try again.
+            // A `destroy` removes the lock file while it holds the lock. A lock on a removed file does not keep other processes out, so try
+            // again.
             let metadata = file.metadata().map_err(|e| broken(&e))?;
             if fs::metadata(&path).is_ok_and(|now| now.ino() == metadata.ino() && now.dev() == metadata.dev()) {
                 lock_file::write_pid(&mut file).map_err(|e| broken(&e))?;
@@ -278,8 +281,8 @@ impl Context {
         }
     }
 
-    /// The ids of the instances that a person wants stopped, as the cluster last reported them. If no node answers, `bootstrap` first
-    /// starts all other instances. It starts the listed ones only if the others elect no leader.
+    /// The ids of the instances that an administrator has stopped on purpose, as the cluster last reported them. If no node answers,
+    /// `bootstrap` first starts all other instances. It starts the stopped instances only if the cluster still elects no leader.
     ///
     /// # Errors
     /// The file exists and cannot be read.
@@ -287,8 +290,8 @@ impl Context {
         Ok(read_small(&self.file("stopped"))?.unwrap_or_default().lines().map(str::to_owned).collect())
     }
 
-    /// Stores what later commands need even if no node answers: the managers' ids and addresses, and which instances a person wants
-    /// stopped.
+    /// Stores what later commands need even if no node answers: the managers' ids and addresses, and the instances that were stopped on
+    /// purpose.
     pub fn remember(&self, status: &v1::Status, managers: &[NodeId], addresses: &[String]) -> Result<(), Failure> {
         let stopped: Vec<String> = status.instances.iter().filter(|i| i.desired == "stopped").map(|i| i.id.clone()).collect();
         self.write_managers(managers)?;
@@ -308,7 +311,7 @@ impl Context {
         self.write(name, text.as_bytes(), 0o644)
     }
 
-    /// The digest of the modules that this folder sent to the cluster last.
+    /// The digest of the modules that this folder most recently sent to the cluster.
     ///
     /// # Errors
     /// The file exists and cannot be read.
@@ -342,8 +345,8 @@ impl Context {
         self.write(name, &pretty(value), 0o600)
     }
 
-    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request then uses the same key, and
-    /// the cluster does not list another administrator.
+    /// Saves a new key. This must happen before `disco` asks for a certificate: a repeated request then uses the same key, so the cluster
+    /// does not register a second administrator.
     pub fn write_key(&self, key_pem: &str) -> Result<(), Failure> {
         self.write("admin.key", key_pem.as_bytes(), 0o600)
     }
@@ -452,6 +455,6 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         fs::write(context.file("cluster.json"), "{\"id\":\"x\",\"name\":\"c\",\"provider\":\"local\"}").unwrap();
-        assert!(context.cluster().expect_err("x is no id").what().ends_with("cluster.json is damaged"));
+        assert!(context.cluster().expect_err("x is not a valid id").what().ends_with("cluster.json is damaged"));
     }
 }

@@ -1,11 +1,11 @@
-//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step is on the
-//! disk before the step starts.
+//! The journal of `bootstrap`: what was decided and done, one JSON object per line. The line that announces a step reaches the disk before
+//! the step starts.
 //!
-//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` writes them
-//! to the journal first, and the next `disco` reads the journal and continues.
+//! `disco` may be killed at any moment. Some steps must not happen twice, for example the choice of the cluster's id. `disco` records these
+//! steps in the journal first, and the next `disco` reads the journal and continues.
 //!
 //! An incomplete last line is dropped with a warning: `disco` was killed while it wrote this line, so no step has relied on it.
-//! Any other damage is an error, because a wrong guess could make a second cluster.
+//! Any other damage is an error, because a wrong guess could lead `disco` to create a second cluster.
 
 use agent::drivers::process::sync_folder_of;
 use agent::model::ids::ClusterId;
@@ -14,7 +14,7 @@ use std::fs::{File, OpenOptions};
 use std::io::{self, Read as _, Seek as _, Write as _};
 use std::path::{Path, PathBuf};
 
-/// The journal is read as a whole. A larger file is not a journal of `disco`.
+/// The journal is read as a whole. `disco` never writes a journal that exceeds this size, so it refuses a larger file.
 const BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// If the journal is larger than this, the next `open` keeps only the records that are needed to continue.
 const BYTES_KEPT: u64 = 256 * 1024;
@@ -25,7 +25,7 @@ pub enum JournalError {
     Read { path: PathBuf, source: io::Error },
     #[error("cannot write the journal {}", path.display())]
     Write { path: PathBuf, source: io::Error },
-    #[error("{}: line {line} is not a record of this program: {why}", path.display())]
+    #[error("{}: line {line} is not a valid record: {why}", path.display())]
     Damaged { path: PathBuf, line: usize, why: String },
     #[error("{} has more than {BYTES_MAX} bytes", path.display())]
     TooBig { path: PathBuf },
@@ -59,15 +59,14 @@ pub struct Journal {
     path: PathBuf,
     file: File,
     records: Vec<Record>,
-    /// Tells people that an incomplete last line was dropped.
+    /// A warning for the user, set if an incomplete last line was dropped.
     warning: Option<String>,
-    /// The last write failed, and its incomplete line could not be removed. Another record after this line would make the
-    /// journal unreadable.
+    /// The last write failed, and its incomplete line could not be removed. Appending another record would make the journal unreadable.
     torn: bool,
 }
 
 impl Journal {
-    /// Opens the journal for further records. If there is none, it is created.
+    /// Opens the journal for appending, and creates it if it does not exist.
     ///
     /// # Errors
     /// The file cannot be read, is too large, or has any damage other than an incomplete last line.
@@ -107,7 +106,7 @@ impl Journal {
     /// Replaces the journal by one that has only these records.
     ///
     /// # Errors
-    /// The file cannot be written. Then the old journal is still there.
+    /// The file cannot be written. In that case, the old journal is still there.
     pub fn begin_anew(path: &Path, at_ms: u64, whats: Vec<What>) -> Result<Journal, JournalError> {
         let records: Vec<Record> = whats.into_iter().map(|what| Record { at_ms, what }).collect();
         let write = |source| JournalError::Write { path: path.to_owned(), source };
@@ -119,7 +118,7 @@ impl Journal {
         self.warning.as_deref()
     }
 
-    /// The cluster that this folder is for: its id, name and provider. `None`: this was not decided yet.
+    /// The id, name and provider of this folder's cluster. `None`: they have not been chosen yet.
     pub fn cluster(&self) -> Option<(ClusterId, &str, &str)> {
         self.records.iter().find_map(|r| match &r.what {
             What::Cluster { id, name, provider } => Some((id.parse().ok()?, name.as_str(), provider.as_str())),
@@ -127,7 +126,7 @@ impl Journal {
         })
     }
 
-    /// The steps that started and neither succeeded nor failed, because `disco` was interrupted.
+    /// The steps that started but neither succeeded nor failed, because `disco` was interrupted.
     pub fn interrupted(&self) -> Vec<&str> {
         let mut open: Vec<&str> = Vec::new();
         for record in &self.records {
@@ -294,8 +293,8 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("journal.jsonl");
         fs::write(&path, "{\"at_ms\":1,\"record\":\"begin\",\"step\":\"x\"}\nnonsense\n{}\n").unwrap();
-        let error = Journal::open(&path).err().expect("line 2 is no record").to_string();
-        assert!(error.contains("line 2 is not a record"), "{error}");
+        let error = Journal::open(&path).err().expect("line 2 is not a valid record").to_string();
+        assert!(error.contains("line 2 is not a valid record"), "{error}");
     }
 
     #[test]

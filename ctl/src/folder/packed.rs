@@ -1,7 +1,8 @@
-//! Packs a file or folder beside cluster.js, which `disco apply` sends to the containers that mount it (`volumes: ["./site:/site:ro"]`).
+//! Packs a file or folder from the project folder, so that `disco apply` can send it to the containers that mount it
+//! (`volumes: ["./site:/site:ro"]`).
 //!
-//! The result is an image with one layer, because nodes already know how to pass on images. It depends only on names, contents, modes and
-//! links. So the same files have the same digest on every machine.
+//! The result is a container image with one layer, because nodes already know how to distribute images. The image depends only on the
+//! files' names, contents, modes and link targets. So the same files have the same digest on every machine.
 
 use crate::folder::tar::{END, Header, Kind, padding};
 use crate::terminal::message::Failure;
@@ -16,7 +17,7 @@ use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// The folder with the keys to the cluster.
+/// The folder that holds the cluster's credentials.
 const OWN: &str = ".disco";
 const PIECE: usize = 64 * 1024;
 
@@ -25,9 +26,9 @@ const PIECE: usize = 64 * 1024;
 pub struct PackedFiles {
     pub digests: Packed,
     pub is_folder: bool,
-    /// The folder contains nothing that can be sent. Not used for a file.
+    /// Whether the folder contains nothing that can be sent. Not used for a file.
     pub is_empty: bool,
-    /// What cannot be sent, like sockets.
+    /// Entries that cannot be sent, such as sockets.
     pub left_out: Vec<PathBuf>,
     /// Files like `.env`, which often contain passwords.
     pub private: Vec<PathBuf>,
@@ -67,14 +68,14 @@ pub fn place(folder: &Path, path: &str) -> Result<PathBuf, Failure> {
 }
 
 impl PackedFiles {
-    /// `path`: as cluster.js names it. `None`: there is nothing at this path.
+    /// `path`: the path as cluster.js names it. Returns `None` if there is nothing at this path.
     ///
     /// # Errors
     /// A file cannot be read or must not be sent, or all files together are too large.
     pub fn of(folder: &Path, path: &str) -> Result<Option<PackedFiles>, Failure> {
         let mut found = Found::default();
         let place = place(folder, path)?;
-        // Follow a link at this path, as Docker does.
+        // If the path itself is a symbolic link, follow it, as Docker does.
         let about = match fs::metadata(&place) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
             about => about.map_err(|error| unreadable(&place, &error))?,
@@ -107,8 +108,8 @@ impl PackedFiles {
         Ok(Some(packed))
     }
 
-    /// Writes the documents that the OCI image specification requires beside a layer. They name no platform, because files are for all
-    /// platforms.
+    /// Builds the documents that the OCI image specification requires in addition to the layer. The documents specify no platform, because
+    /// plain files work on all platforms.
     fn describe(&mut self, layer: Digest) {
         let bytes = self.layer_bytes;
         let part = |text: &str| format!(r#"{{"digest":"{}","size":{}}}"#, digest_of(text), text.len());
@@ -172,13 +173,14 @@ fn unreadable(path: &Path, error: &io::Error) -> Failure {
     Failure::negative(format!("cannot read {}", path.display())).caused_by(error)
 }
 
-/// The modification time of a file in the layer. It is computed from the content, because web servers and browsers compare the time and the
-/// size of a page to see whether it has changed. The real time would differ after each checkout of the same files.
+/// The modification time of a file in the layer. The time is derived from a hash of the content. It must change with the content, because
+/// web servers and browsers detect a changed page by its modification time and size. The real modification time cannot be used, because it
+/// differs after each checkout of the same files.
 fn time_of(path: &Path, bytes: u64) -> io::Result<u64> {
     let mut content = Hashing { to: io::sink(), hash: Hash::new(&SHA256), bytes: 0 };
     io::copy(&mut File::open(path)?.take(bytes), &mut content)?;
     let [a, b, c, d, ..] = *content.digest().bytes();
-    // In the years 2001 to 2017.
+    // The result is a time between the years 2001 and 2017.
     Ok(1_000_000_000 + u64::from(u32::from_be_bytes([a, b, c, d])) % 500_000_000)
 }
 
@@ -198,7 +200,7 @@ impl Found {
         let mode = about.permissions().mode() & 0o7777;
         let kind = about.file_type();
         if depth == LAYER_DEPTH_MAX {
-            return refuse(format!("more than {LAYER_DEPTH_MAX} folders contain each other"));
+            return refuse(format!("folders are nested more than {LAYER_DEPTH_MAX} levels deep"));
         }
         // In a layer of an image, such a name means that another file is deleted (OCI image specification, "Whiteouts").
         if path.file_name().is_some_and(|name| name.as_bytes().starts_with(b".wh.")) {
@@ -230,7 +232,7 @@ impl Found {
     }
 }
 
-/// Computes the digest of what is written through it.
+/// A writer that computes the digest of the bytes that pass through it.
 struct Hashing<W> {
     to: W,
     hash: Hash,
@@ -294,7 +296,8 @@ mod tests {
         assert_eq!(one.digests, two.digests);
         // If this digest changes, all services with such files restart after an upgrade of `disco`.
         assert_eq!(one.digests.layer.to_string(), "sha256:603b22c1f301520d52a91bdf6820d677e80797a2195bbdf2fccab7e5b1648258");
-        // The modification time differs, so browsers load the file again, although its size is the same.
+        // Change the content of a file, but not its size. The file then gets another modification time in the layer, so browsers load it
+        // again.
         write(&folder.path().join("site/b"), "c");
         let three = PackedFiles::of(folder.path(), "./site").unwrap().expect("it is there");
         assert_ne!(one.digests, three.digests);

@@ -1,6 +1,6 @@
-//! Removes `.disco/`, in an order that allows an interruption between any two files.
+//! Removes `.disco/` in such an order that the removal can safely be interrupted at any point.
 //!
-//! The removal starts when the cluster does not exist any more. `disco` removes three groups of files last: first the provider's files,
+//! The removal starts only after the cluster has ceased to exist. `disco` removes three groups of files last: first the provider's files,
 //! which it needs to find the machines, then the two files that name the cluster, and finally the lock file. So the remaining files show
 //! whether there may still be machines to look for.
 
@@ -15,8 +15,9 @@ use std::path::{Path, PathBuf};
 const LAST: [&str; 3] = [CLUSTER, JOURNAL, LOCK];
 
 impl Context {
-    /// Whether an interrupted removal of `.disco/` has left nothing but the files that name the cluster, and the lock file. All
-    /// other files are removed before these, and only when the cluster does not exist any more.
+    /// Whether `.disco/` contains at most `cluster.json`, the journal and the lock file. An interrupted removal can leave the folder in
+    /// this state, because these three files are removed last. The cluster is gone in that case, because a removal starts only after the
+    /// cluster has ended.
     ///
     /// # Errors
     /// The folder cannot be read.
@@ -27,7 +28,7 @@ impl Context {
         Ok(names.iter().all(|name| LAST.iter().any(|last| name == last)))
     }
 
-    /// Removes the files that an interrupted removal has left, except for the lock file.
+    /// Removes the files that an interrupted removal has left behind, except for the lock file.
     pub fn finish_removal(&self) -> Result<(), Failure> {
         [CLUSTER, JOURNAL].iter().map(|name| self.file(name)).try_for_each(|path| match fs::remove_file(&path) {
             Err(e) if e.kind() != io::ErrorKind::NotFound => Err(Failure::error(format!("cannot remove {}", path.display())).caused_by(&e)),
@@ -42,7 +43,7 @@ impl Context {
         let broken = |path: &Path, e: &dyn std::error::Error| Failure::error(format!("cannot remove {}", path.display())).caused_by(e);
         let mut paths: Vec<PathBuf> =
             fs::read_dir(&folder).map_err(|e| broken(&folder, &e))?.filter_map(|e| Some(e.ok()?.path())).collect();
-        // Apart from `cluster.json`, only the provider's file has this extension, for example `aws.json`.
+        // Apart from `cluster.json`, only the provider's file has the extension `.json`, for example `aws.json`.
         let is_providers = |path: &Path| path.extension().is_some_and(|is| is == "json");
         let last = |path: &PathBuf| LAST.iter().position(|n| path.ends_with(n)).map_or(usize::from(is_providers(path)), |i| i + 2);
         paths.sort_by_key(last);
@@ -70,13 +71,13 @@ mod tests {
             fs::write(context.file(name), "").unwrap();
         }
         for name in ["admin.crt", "aws.json"] {
-            assert!(!context.is_half_removed().unwrap(), "{name} is there");
+            assert!(!context.is_half_removed().unwrap(), "the folder must not count as half removed while {name} exists");
             fs::remove_file(context.file(name)).unwrap();
         }
         assert!(context.is_half_removed().unwrap());
         context.finish_removal().unwrap();
         context.finish_removal().unwrap();
-        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 1, "the lock");
+        assert_eq!(fs::read_dir(context.disco()).unwrap().count(), 1, "only the lock file must remain");
         context.remove_disco(lock).unwrap();
     }
 }

@@ -13,7 +13,7 @@ pub const BYTES_MAX: u64 = 4 * 1024 * 1024;
 pub struct Known {
     pub keys: Vec<PublicKey>,
     pub revoked: Vec<PublicKey>,
-    /// The types of listed keys that `disco` does not support or cannot read.
+    /// The key type of each listed key that `disco` does not support or cannot read.
     pub other_kinds: Vec<String>,
 }
 
@@ -64,8 +64,8 @@ fn lists_host(hosts: &str, name: &str) -> bool {
     found
 }
 
-/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so even a
-/// pattern with many of them takes little time.
+/// `*` matches any number of characters, and `?` matches one. After a mismatch, only the last `*` is tried again, so matching is fast even
+/// if the pattern has many stars.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n, mut star) = (0, 0, None);
     while n < name.len() {

@@ -1,8 +1,8 @@
-//! Logs in with the person's keys, in the same order as `ssh`: first the agent's keys that belong to the named files, then the agent's
-//! other keys, then the files themselves.
+//! Logs in with the user's keys, in the same order as `ssh`. It first tries the SSH agent's keys that match the configured key files, then
+//! the agent's other keys, and then the key files themselves.
 //!
 //! An agent can sign with any kind of key. With a key file, `disco` must compute the signature itself. It can do that only for ed25519 and
-//! ECDSA keys without a passphrase.
+//! ECDSA keys, and only if they have no passphrase.
 
 use super::error::SshError;
 use super::target::Target;
@@ -14,11 +14,11 @@ use russh::keys::{Algorithm, Error, HashAlg, PrivateKey, PrivateKeyWithHashAlg, 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-/// How many keys of an agent are tried. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
+/// The maximum number of agent keys to try. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
 const AGENT_KEYS_MAX: usize = 5;
 
 /// # Errors
-/// The machine refuses all keys, or there is none. The error names the keys by their fingerprints.
+/// The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
 pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine: &str) -> Result<(), SshError> {
     let keys = &target.keys;
     let files: Vec<&PathBuf> = match &keys.file {
@@ -88,7 +88,7 @@ fn public_half(path: &Path) -> Option<PublicKey> {
     })
 }
 
-/// Returns the agent's keys, with those that match `named` first. An agent that does not answer counts as an agent without keys.
+/// Returns the agent's keys. Those that match a key in `named` come first. An agent that does not answer counts as an agent without keys.
 async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec<(PublicKey, String)> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Vec::new() };
     let keys = agent.request_identities().await.unwrap_or_default().into_iter().filter_map(|identity| match identity {
@@ -113,7 +113,7 @@ async fn with_agent(
     machine: &str,
 ) -> Result<bool, SshError> {
     let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Ok(false) };
-    // Servers refuse signatures of RSA keys with SHA-1 (RFC 8332).
+    // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
     let hash = matches!(key.algorithm(), Algorithm::Rsa { .. }).then_some(HashAlg::Sha512);
     let answer = handle.authenticate_publickey_with(&target.user, key.clone(), hash, &mut agent).await;
     if handle.is_closed() {

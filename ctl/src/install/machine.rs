@@ -1,4 +1,4 @@
-//! A machine that `disco` reaches over SSH, and the steps that make it a node. Each step first checks what was done already, so
+//! A machine that `disco` reaches over SSH, and the steps that turn it into a node. Each step first checks what was done already, so
 //! it can be repeated.
 
 use super::error::SshError;
@@ -12,7 +12,7 @@ use agent::drivers::provider::unit;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// Limit for commands that only read something or move a file.
+/// The time limit for commands that only read something or move a file.
 pub(super) const QUICK: Duration = Duration::from_secs(20);
 /// Enough for 10 MB over a slow connection.
 const UPLOAD_MAX: Duration = Duration::from_secs(600);
@@ -31,7 +31,7 @@ pub struct Machine {
     pub arch: String,
 }
 
-/// How a command gets root's rights.
+/// How to run a command as root.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Root {
     Already,
@@ -49,18 +49,18 @@ pub struct Found {
     pub configured: bool,
     /// The id of the cluster that the machine's node belongs to.
     pub cluster: Option<String>,
-    /// The name of this cluster, from the node's configuration.
+    /// The name of that cluster, from the node's configuration.
     pub cluster_name: Option<String>,
     pub node: Option<String>,
     /// The `host:port` of the machine's node, from its configuration.
     pub advertised: Option<String>,
-    /// The home folder of the machine's user `disco`, if that user was not created for the node.
+    /// If the machine has a user named `disco` that was not created for the node, this is that user's home folder.
     pub stranger: Option<String>,
 }
 
 /// Which of the cluster's keys and certificates a node holds.
 pub struct ClusterKeys {
-    /// The certificates of the CAs that it trusts, as PEM.
+    /// The certificates of the CAs that the node trusts, as PEM.
     pub trusted: String,
     /// Whether the node has the keyring, which marks it as a manager.
     pub is_manager: bool,
@@ -78,8 +78,8 @@ const GREETING: &str = "uname -s; uname -m; id -u; \
     if command -v sudo >/dev/null 2>&1 && sudo -n true 2>/dev/null; then echo sudo; \
     elif command -v doas >/dev/null 2>&1 && doas -n true 2>/dev/null; then echo doas; else echo no; fi";
 
-/// The script reads `identity.toml` as the node's user, not as root, because this user can replace the file, for example with a link to a
-/// file that only root may read.
+/// The shell script that reports what is installed. It reads `identity.toml` as the node's user. Reading as root would be unsafe, because
+/// the node's user could replace the file with a link to a file that only root may read.
 const LOOK: &str = "\
 sum() { [ ! -f \"$2\" ] || echo \"$1=$(sha256sum \"$2\" | cut -d' ' -f1)\"; }
 sum program /usr/local/bin/discod
@@ -96,8 +96,8 @@ identity=$(@AS_NODE@ sh -c 'cd /var/lib/disco && if [ -f identity.toml ]; then t
 echo \"$identity\" | sed -n 's/^\\(cluster\\|node\\) = \"\\([0-9a-f]*\\)\"$/\\1=\\2/p'";
 
 impl Machine {
-    /// Connects, and finds out the architecture and how to become root. After errors that a starting machine may cause, this function tries
-    /// again for up to `time_limit`. After other errors, it does not.
+    /// Connects, and finds out the architecture and how to become root. After an error that a machine can cause while it is still booting,
+    /// this function retries for up to `time_limit`. It returns other errors at once.
     ///
     /// # Errors
     /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
@@ -136,7 +136,7 @@ impl Machine {
 
     /// Finds out what is already installed on the machine.
     pub async fn look(&self) -> Result<Found, SshError> {
-        let output = self.as_root("look", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
+        let output = self.as_root("check what is installed", &LOOK.replace("@AS_NODE@", unit::AS_NODE), Vec::new(), QUICK).await?;
         Ok(found(&output))
     }
 
@@ -167,7 +167,8 @@ impl Machine {
         Ok(installed)
     }
 
-    /// Gives the node a new configuration, if there is one, and starts it. If a program was uploaded, it replaces the installed one first.
+    /// If `config` is given, writes it as the node's new configuration. Then starts the node. If a program was uploaded, that program
+    /// replaces the installed one before the node starts.
     pub async fn set_up(&self, config: Option<String>) -> Result<(), SshError> {
         if let Some(text) = config {
             self.as_root("make /etc/disco", "mkdir -p -m 750 /etc/disco", Vec::new(), QUICK).await?;
@@ -177,8 +178,8 @@ impl Machine {
         self.as_root_by_stdin("set up the service", unit::setup(), SETUP_MAX).await.map(drop)
     }
 
-    /// Writes a file that only root can read. The file gets its name only when it is complete. If `disco` is killed, its
-    /// command may continue on the machine, so each command writes to a temporary file of its own.
+    /// Writes a file that only root can read. The file gets its name only when it is complete. Each upload uses its own temporary file,
+    /// because the upload command of a killed `disco` may still be running on the machine.
     async fn upload(&self, bytes: Vec<u8>, sha256: &str, path: &str) -> Result<(), SshError> {
         let command = format!(
             "umask 077; part={path}.part.$$; cat >$part && [ \"$(sha256sum $part | cut -d' ' -f1)\" = {sha256} ] && mv -f $part {path} \
@@ -187,7 +188,7 @@ impl Machine {
         self.as_root(&format!("upload {path}"), &command, bytes, UPLOAD_MAX).await.map(drop)
     }
 
-    /// Stores a program on the node, so that the node can send it to machines of a different architecture.
+    /// Stores a program on the node, so that the node can send the program to machines whose architecture differs from its own.
     pub async fn keep(&self, program: &Program) -> Result<(), SshError> {
         let sha256 = &program.sha256;
         let look = format!(
@@ -201,11 +202,11 @@ impl Machine {
         Ok(())
     }
 
-    /// Replaces the program of the process that runs the tasks. The tasks keep running. If root has no copy of the new program on the
-    /// machine, this sends `program`; if `program` is `None`, a missing copy is an error.
+    /// Replaces the program of the runner (the process that runs the tasks). The tasks keep running. If root has no copy of the new program
+    /// on the machine, this sends `program`; if `program` is `None`, a missing copy is an error.
     ///
     /// # Errors
-    /// The machine has no copy, or the program cannot take over.
+    /// The machine has no copy of the new program, or the new program cannot take over the running tasks.
     pub async fn renew_runner(&self, digest: &Digest, program: Option<&Program>) -> Result<(), Failure> {
         let what = format!("cannot replace the program that runs the tasks on {}", self.shown());
         let run = || self.as_root_by_stdin("replace the program", unit::renewal(digest), SETUP_MAX);
@@ -256,13 +257,14 @@ impl Machine {
         self.as_root("read the node's configuration", &format!("cat {}", unit::CONFIG), Vec::new(), QUICK).await
     }
 
-    /// Stops the daemon if it runs. Its tasks continue.
+    /// Stops the daemon if it is running. The node's tasks keep running.
     pub async fn halt(&self) -> Result<(), SshError> {
         let command = format!("systemctl stop {0} || [ ! -e /etc/systemd/system/{0} ]", unit::UNIT);
         self.as_root("stop the node", &command, Vec::new(), SETUP_MAX).await.map(drop)
     }
 
-    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key with which it used its join token.
+    /// Deletes the data of a stopped daemon that has never joined a cluster. This includes the key that the daemon presented together with
+    /// its join token.
     pub async fn forget(&self) -> Result<(), SshError> {
         let command = format!("cd {} && find . -mindepth 1 -delete", unit::DATA_DIR);
         self.as_node("remove the data", &command, "", Vec::new(), QUICK).await.map(drop)
@@ -283,7 +285,7 @@ impl Machine {
         SocketForward::open(self.session.clone(), command, home).await
     }
 
-    /// Runs a short script as the user who has logged in. Returns its standard output.
+    /// Runs a short script as the login user. Returns the script's standard output.
     pub async fn as_user(&self, what: &str, script: &str) -> Result<String, SshError> {
         self.done(what, self.session.run(what, "sh -s", script.into(), QUICK).await?)
     }
@@ -302,8 +304,8 @@ impl Machine {
         self.done(what, self.session.run(what, &self.wrapped(command), stdin, limit).await?)
     }
 
-    /// Runs a command as the node's user, because root must not work in that user's folder (see `unit`). The command must not
-    /// contain single quotes. `argument` is its `$1`.
+    /// Runs a command as the node's user rather than as root, because root could be tricked into following links in that user's folder (see
+    /// the module `unit`). The command must not contain single quotes. `argument` is its `$1`.
     async fn as_node(&self, what: &str, command: &str, argument: &str, stdin: Vec<u8>, limit: Duration) -> Result<String, SshError> {
         assert!(!command.contains('\''), "the command is put between single quotes");
         self.as_root(what, &format!("{} sh -c '{command}' sh {argument}", unit::AS_NODE), stdin, limit).await

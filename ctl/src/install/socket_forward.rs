@@ -1,7 +1,8 @@
 //! Forwards a node's control socket to a socket on this machine. For each connection, a command on the node's machine copies the bytes.
 //!
-//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens them as the login user, and
-//! the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user, through sudo or doas.
+//! The control socket admits only root and the daemon's user. SSH can forward sockets by itself, but sshd opens the remote socket as the
+//! login user, and the control socket refuses that user. So `disco` runs `discod __door` on the node's machine as the daemon's user,
+//! through sudo or doas.
 
 use super::session::Session;
 use super::thread::on_tokio;
@@ -15,7 +16,7 @@ use tokio::net::{UnixListener, UnixStream};
 
 /// The longest path of a socket, including its final NUL (unix(7), `sun_path`).
 const SOCKET_PATH_MAX: usize = 108;
-/// The beginning of the name of each folder that contains such a socket.
+/// The name prefix of the folders that hold forwarded sockets.
 const NAME: &str = "door-";
 
 /// The socket exists as long as this value does.
@@ -26,8 +27,8 @@ pub struct SocketForward {
 }
 
 impl SocketForward {
-    /// `command` connects its stdin and stdout to the node's socket. The new socket is in `home`, unless its path would be too
-    /// long there.
+    /// `command` connects its stdin and stdout to the node's socket. The new local socket is created below the folder `home`. If that path
+    /// would be too long for a socket, a temporary folder is used.
     pub(super) async fn open(session: Session, command: String, home: &Path) -> Result<SocketForward, Failure> {
         let name = format!("{NAME}{:016x}", u64::from_be_bytes(random_bytes()));
         let fits = home.as_os_str().len() + name.len() + "//control.sock".len() < SOCKET_PATH_MAX;
@@ -62,14 +63,14 @@ impl SocketForward {
     }
 }
 
-/// The user's runtime folder, if there is one: the system deletes it at the end of the user's session, even if `disco` was killed.
+/// Returns the user's runtime folder if there is one, and otherwise the temporary folder. The runtime folder is preferred because the
+/// system deletes it at the end of the user's session, even if `disco` was killed.
 fn elsewhere() -> PathBuf {
     let own = std::env::var_os("XDG_RUNTIME_DIR").map(PathBuf::from).filter(|folder| folder.is_dir());
     own.unwrap_or_else(std::env::temp_dir)
 }
 
-/// Removes the sockets that an interrupted `disco` has left in `home`. Only the process that holds the folder's lock may call
-/// this. Errors are ignored.
+/// Removes the sockets that an interrupted `disco` has left in `home`. The caller must hold the folder's lock. Errors are ignored.
 pub fn sweep(home: &Path) {
     let left = fs::read_dir(home).into_iter().flatten().flatten();
     for entry in left.filter(|entry| entry.file_name().to_string_lossy().starts_with(NAME)) {

@@ -1,23 +1,23 @@
-//! The step by which `disco restore` differs from a bootstrap: the first node gets the backup before the cluster grows.
+//! The one step that `disco restore` adds to a bootstrap: it sends the backup to the first node before more nodes join.
 
 use crate::project::Project;
 use crate::terminal::message::Failure;
 use crate::terminal::text::plain;
 
-/// The step's name in the journal. It begins before the first machine is made, and is done when the cluster has the backup.
+/// The step's name in the journal. The step begins before the first machine is made, and is done when the cluster has the backup.
 const STEP: &str = "restore";
 
 #[derive(Clone)]
 pub struct Backup {
-    /// The name of its cluster.
+    /// The name of the cluster that was backed up.
     pub name: String,
     /// The decrypted file.
     pub content: Vec<u8>,
 }
 
 impl Project {
-    /// Fails if the cluster name in client.js differs from the name in the backup, because cluster.js runs only in the cluster that it
-    /// names.
+    /// Fails if the cluster name in client.js differs from the name in the backup, because the restored cluster.js contains the old name,
+    /// and runs only in a cluster with that name.
     pub fn check_restored_name(&self, name: &str) -> Result<(), Failure> {
         let Some(wanted) = self.backup.as_ref().filter(|backup| backup.name != name).map(|backup| plain(&backup.name)) else {
             return Ok(());
@@ -38,7 +38,8 @@ impl Project {
         }
     }
 
-    /// Call this before the steps of client.js. A bootstrap must not continue a restore, because services would begin with empty volumes.
+    /// Call this before the steps of client.js. A plain `disco bootstrap` must not continue an interrupted restore, because services would
+    /// begin with empty volumes.
     ///
     /// # Errors
     /// A plain bootstrap finds an unfinished restore, or the journal cannot be written.
@@ -46,8 +47,8 @@ impl Project {
         match (self.is_restored(), self.backup.is_some()) {
             (false, true) => self.begin(STEP),
             (false, false) if self.settled()?.journal.is_unfinished(STEP) => {
-                Err(Failure::negative("the restore of this cluster has not ended")
-                    .hint("`disco restore FILE` continues it, and `disco destroy` gives it up"))
+                Err(Failure::negative("the restore of this cluster has not finished")
+                    .hint("`disco restore FILE` continues it, and `disco destroy` abandons it"))
             }
             _ => Ok(()),
         }
@@ -57,14 +58,15 @@ impl Project {
     /// going to have.
     ///
     /// # Errors
-    /// client.js has made no node, or the cluster is neither new nor restored from this backup.
+    /// client.js has not created a node, or the cluster refuses the backup. A cluster accepts the backup only if the cluster is new or was
+    /// restored from the same backup.
     pub async fn send_backup(&mut self, nodes: u32) -> Result<(), Failure> {
         let Some(Backup { content, .. }) = self.backup.clone() else { return Ok(()) };
         if self.client()?.is_none() {
             self.kind()?.ssh_install(self).await?;
         }
         let sent = self.cluster_client()?.restore(&content, nodes).await;
-        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not take the backup")), |()| String::new())?;
+        self.end(STEP, sent.map_err(|e| e.failure("the cluster does not accept the backup")), |()| String::new())?;
         self.backup = None;
         self.progress.line("the cluster has the services, keys and secrets of the backup");
         Ok(())

@@ -1,7 +1,8 @@
-//! Takes over a cluster that another folder has made, because that folder is lost.
+//! Lets this project folder take over a cluster whose original project folder is lost.
 //!
-//! A person with root's rights on a manager's machine can get an administrator's certificate there, so `disco` can do the same. But it must
-//! never take a cluster by mistake: a person has to confirm it. In a script, `--yes` counts only together with the cluster's id.
+//! Anyone with root access to a manager's machine can get an administrator's certificate there, and that is how `disco` gets one. But
+//! `disco` must never take over a cluster by mistake, so the user has to confirm the takeover. `--yes` is accepted as a confirmation only
+//! together with `--take-over` and the cluster's id.
 
 use crate::folder::context::{ClusterFile, JOURNAL};
 use crate::folder::journal::{Journal, What};
@@ -16,7 +17,7 @@ use std::io::{self, IsTerminal as _};
 /// The step's name in the journal.
 pub const STEP: &str = "take_over";
 
-/// What the person has agreed to on the command line.
+/// What the user has agreed to on the command line.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Consent {
     /// `--yes`
@@ -25,10 +26,10 @@ pub struct Consent {
     pub take_over: Option<String>,
 }
 
-/// A cluster that was found on the machines of client.js.
+/// A cluster that was found on the machines that client.js describes.
 pub struct Stranger {
     pub id: ClusterId,
-    /// `None`: the machines do not tell the name.
+    /// `None`: the machines do not report the name.
     pub name: Option<String>,
     /// The beginning of a sentence about the machines, like "host 10.0.0.1 is a node".
     pub machines: String,
@@ -51,10 +52,10 @@ fn decide(consent: &Consent, id: ClusterId, has_terminal: bool) -> Decision {
 }
 
 impl Project {
-    /// Asks the person whether this folder shall take over the found cluster. Returns the new content of `cluster.json`.
+    /// Asks the user whether this folder should take over the found cluster. Returns the new content of `cluster.json`.
     ///
     /// # Errors
-    /// The person does not agree, or client.js describes a cluster with another name.
+    /// The user does not agree, or client.js describes a cluster with another name.
     pub async fn agree_to_take_over(&mut self, stranger: &Stranger) -> Result<ClusterFile, Failure> {
         let (id, own) = (stranger.id, self.settled()?.cluster.clone());
         let name = stranger.name.clone().unwrap_or_else(|| own.name.clone());
@@ -79,14 +80,13 @@ impl Project {
         };
         if !agreed {
             return Err(found.hint(format!(
-                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes --take-over {id}` takes the cluster over, and nothing stops"
+                "use the folder that made the cluster; if it is lost, `disco bootstrap --yes --take-over {id}` takes the cluster over without downtime"
             )));
         }
         Ok(ClusterFile { id: id.to_string(), name, provider: own.provider })
     }
 
-    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no cluster that
-    /// runs.
+    /// Assigns a different cluster to this folder, and replaces the folder's journal. Call this only if the folder has no running cluster.
     ///
     /// # Errors
     /// A file cannot be written.
@@ -99,12 +99,12 @@ impl Project {
         self.settle(id, cluster, journal)
     }
 
-    /// Whether another folder has made this folder's cluster.
+    /// Whether this folder has taken over its cluster from another folder.
     pub fn has_taken_over(&self) -> bool {
         self.settled.as_ref().is_some_and(|settled| settled.journal.has_done(STEP))
     }
 
-    /// Tells the person who else may administer the cluster. Call this when the folder has a certificate.
+    /// Warns the user that the lost folder's certificate is still valid. Call this once this folder has its own certificate.
     pub fn tell_of_others(&self) {
         self.progress.line(
             "the lost folder's certificate is still valid: `disco ca ls` lists all administrators, and `disco ca revoke NAME` removes one",

@@ -1,5 +1,6 @@
 //! `.disco/hosts.json`: the machines of a `hosts` cluster. `disco` records each machine in this file before it changes the machine, so that
-//! `disco destroy` finds the machine even if client.js no longer lists it. A machine keeps its ordinal as long as it is in this file.
+//! `disco destroy` finds the machine even if client.js no longer lists it. Each machine has a sequence number (its ordinal), which does not
+//! change while the machine is in this file.
 
 use crate::folder::context::Context;
 use crate::install::ssh_config::HostConfig;
@@ -24,7 +25,7 @@ pub struct HostOption {
     pub user: Option<String>,
     pub port: Option<u16>,
     pub host_key: Option<String>,
-    /// The `HostName` of this host in the person's SSH configuration.
+    /// The `HostName` of this host in the user's SSH configuration.
     #[serde(skip)]
     pub host_name: Option<String>,
 }
@@ -41,7 +42,8 @@ pub struct Inventory {
 pub struct Entry {
     pub ordinal: u32,
     pub address: String,
-    /// What `address` stands for in the person's SSH configuration. The other nodes do not know that configuration.
+    /// The real host name, if `address` is an alias in the user's SSH configuration. The other nodes need the real name, because they do
+    /// not have that configuration.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host_name: Option<String>,
     /// If `user` or `port` is `None`, the value from the SSH configuration applies.
@@ -68,8 +70,8 @@ impl Inventory {
         context.write_json(FILE, self)
     }
 
-    /// Updates the list from client.js, in its order. A machine that client.js no longer lists stays as long as
-    /// something may be installed on it.
+    /// Updates the inventory to match the hosts in client.js, including their order. If client.js no longer lists a machine, its entry is
+    /// kept for as long as something might still be installed on the machine.
     pub fn take(&mut self, listed: &[HostOption]) {
         self.hosts.iter_mut().for_each(|entry| entry.listed = false);
         for host in listed {
@@ -107,18 +109,18 @@ impl Inventory {
         }
     }
 
-    /// The machines that client.js lists, in its order.
+    /// The machines that client.js lists, in the same order.
     pub fn listed(&self) -> Vec<Entry> {
         self.hosts.iter().filter(|entry| entry.listed).cloned().collect()
     }
 
-    /// The machines that may have a node, in the form that the provider takes.
+    /// The machines that might have a node, converted to the provider's `Host` type.
     pub fn provider_hosts(&self) -> Vec<Host> {
         self.hosts.iter().filter(|entry| entry.touched).map(|entry| Host { id: entry.id(), address: entry.node_address() }).collect()
     }
 
     /// # Errors
-    /// As [`HostConfig::of`], or the SSH configuration names a user that cannot install a node.
+    /// [`HostConfig::of`] fails, or the login user is the node's own user (see [`check_login`]).
     pub fn target(&self, entry: &Entry) -> Result<Target, Failure> {
         let config = HostConfig::of(&entry.address, entry.user.as_deref(), entry.port)?;
         let target = config.target(self.key.clone(), entry.host_key.clone());

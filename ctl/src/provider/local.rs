@@ -17,9 +17,9 @@ use serde_json::{Value, json};
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// How many lines of an instance's log an error contains.
+/// How many lines of an instance's log to include in an error message.
 const LOG_LINES_SHOWN: usize = 3;
-/// How many times `scale` starts ended instances again before it gives up.
+/// How many times `scale` restarts stopped instances before it returns an error.
 const REVIVALS_MAX: usize = 3;
 
 pub struct Local;
@@ -70,8 +70,8 @@ fn nothing_to_do(project: &Project, verb: &str, why: &str) -> Result<(), Failure
     Ok(())
 }
 
-/// `cluster.start_instance()`: if the cluster does not answer, starts the first instance, and gets this folder an
-/// administrator's certificate if it has none.
+/// `cluster.start_instance()`: starts the first instance, unless the cluster already answers. After starting it, obtains an administrator's
+/// certificate if this folder has none.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     project.begin("start_instance")?;
     let outcome = start_first(project).await;
@@ -106,7 +106,7 @@ fn running(project: &mut Project) -> Result<Vec<String>, Failure> {
     Ok(project.seen()?.into_iter().filter(|i| i.state == InstanceState::Running).map(|i| i.id).collect())
 }
 
-/// Gets this folder a certificate through the instance's control.sock.
+/// Obtains a certificate for this folder through the instance's control.sock.
 async fn admit(project: &mut Project, first: &InstanceSeen) -> Result<(), Failure> {
     let socket = control_socket(project, &first.id);
     let gone = |project: &mut Project| Ok(!running(project)?.contains(&first.id));
@@ -126,7 +126,7 @@ fn control_socket(project: &Project, id: &str) -> PathBuf {
     instance_file(project, id, "data").join("control.sock")
 }
 
-/// Adds the last lines of the instance's log, which say why the node does not start.
+/// Adds the last lines of the instance's log to the error, because they show why the node does not start.
 fn with_last_log_lines(project: &Project, id: &str, failure: Failure) -> Failure {
     let path = instance_file(project, id, "discod.log");
     let text = std::fs::read(&path).unwrap_or_default();
@@ -171,7 +171,7 @@ async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> 
 async fn revive(project: &mut Project) -> Result<(), Failure> {
     let again = revive::Again {
         answers_within: Duration::from_secs(20),
-        hint: "the file discod.log of each instance below .disco/instances shows what it waits for",
+        hint: "each instance's discod.log under .disco/instances shows what the node is waiting for",
     };
     revive::run(project, again, start_again).await
 }

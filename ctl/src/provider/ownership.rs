@@ -1,9 +1,9 @@
-//! Checks a listed host before `disco` deletes its data. The host must not be a node of another cluster, or a node of this cluster under a
-//! different address.
+//! Checks a listed host before `disco` deletes its data. The host must be neither a node of another cluster nor a node that this cluster
+//! knows under a different address.
 //!
-//! People write the list of hosts by hand, and may list a machine under a new name. The cluster knows nodes by their addresses, so
-//! it would take that machine for a new host with a foreign node on it, and `disco` would delete the data of a working node. Instead, the
-//! node gets the address that the list has now (`hosts/moved.rs`).
+//! People write the list of hosts by hand, and may list a machine under a new name. `disco` matches hosts to nodes by address. Without
+//! these checks, the renamed machine would look like a new host with an unknown node on it, and `disco` would delete the data of a working
+//! node. With the checks, `disco` gives the node the newly listed address instead (`hosts/moved.rs`).
 
 use crate::install::machine::Found;
 use crate::provider::inventory::Entry;
@@ -12,25 +12,27 @@ use agent::drivers::provider::unit;
 use agent::model::ids::ClusterId;
 use proto::v1;
 
-/// A node of another cluster must stay as it is.
+/// Checks that the machine is not a node of another cluster, which `disco` must leave alone.
 ///
 /// # Errors
 /// The machine is a node of another cluster.
 pub fn check_owner(entry: &Entry, found: &Found, cluster: ClusterId) -> Result<(), Failure> {
     match &found.cluster {
         Some(other) if *other != cluster.to_string() => {
-            Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address))
-                .hint("a host can be in one cluster only: remove it from the list, or from the other cluster with `disco scale` or `disco destroy` in that cluster's folder"))
+            Err(Failure::negative(format!("host {} is a node of another cluster ({other})", entry.address)).hint(
+                "a host can be in only one cluster: remove it from the list, or free it by running `disco scale` or \
+                 `disco destroy` in the other cluster's folder",
+            ))
         }
         _ => Ok(()),
     }
 }
 
-/// A node runs as a user of its own, which is created and removed together with the node. So that user must not exist before the
+/// A node runs as a dedicated user, which is created and removed together with the node. This user must therefore not exist before the
 /// installation.
 ///
 /// # Errors
-/// The machine has a user of that name that `disco` did not create.
+/// The machine already has this user, and `disco` did not create it.
 pub fn check_user(entry: &Entry, found: &Found) -> Result<(), Failure> {
     let Some(home) = &found.stranger else { return Ok(()) };
     Err(Failure::negative(format!("host {1} has a user `{0}` that disco did not create: its home is {home}", unit::USER, entry.address))
@@ -42,8 +44,8 @@ pub fn is_at(entry: &Entry, node: &v1::Node) -> bool {
     node.address == entry.node_address() && node.state != "left"
 }
 
-/// The cluster's node on this machine, if the cluster knows that node by an address that differs from the entry's. The cluster may list a
-/// joining node before its identity is on its disk. Then the address in its configuration identifies it.
+/// Returns the node that is installed on this machine, if the cluster lists that node under an address other than the entry's address.
+/// Nodes are normally matched by id. A joining node that has not stored its id yet is matched by the address in its configuration.
 pub fn known_elsewhere<'a>(nodes: &'a [v1::Node], entry: &Entry, found: &Found) -> Option<&'a v1::Node> {
     let is_it = |node: &v1::Node| match &found.node {
         Some(id) => node.id == *id,

@@ -1,7 +1,7 @@
 //! Starts a cluster's instances again when no leader answers, for example after a reboot.
 //!
-//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. Instances that a person stopped stay
-//! stopped, unless the cluster gets no majority without them.
+//! A leader repairs the cluster by itself, so `disco` starts instances only if there is no leader. If an administrator has stopped an
+//! instance on purpose, `disco` starts that instance only if the cluster needs it for a majority.
 
 use crate::cluster::client::TimeLimits;
 use crate::project::Project;
@@ -11,11 +11,11 @@ use std::time::Duration;
 
 /// Long enough for an election, and short enough not to delay the command much.
 const ASK: TimeLimits = TimeLimits { answered: Duration::from_secs(4), unreached: Duration::from_millis(300) };
-/// What differs between the providers.
+/// The provider-specific settings for [`run`].
 pub struct Again {
     /// How long to wait for a leader's answer after instances were started.
     pub answers_within: Duration,
-    /// Where a person finds the reason if no leader answers.
+    /// Tells the user where to look for the cause if no leader answers.
     pub hint: &'static str,
 }
 
@@ -23,7 +23,7 @@ pub struct Again {
 const VOTE_MAX: Duration = Duration::from_secs(20);
 
 /// # Errors
-/// An instance does not start, or all instances run and no leader answers.
+/// An instance does not start, or no leader answers even though all instances are running.
 pub async fn run(
     project: &mut Project,
     again: Again,

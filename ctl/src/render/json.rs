@@ -1,7 +1,7 @@
 //! The output of `--json`. The names of the fields are those of `disco.d.ts` and do not change; `docs/json.md` lists them. A
 //! field without a known value is `null`, not missing.
 //!
-//! The `agent` crate converts the status and its parts, because `cluster.js` gets the same objects.
+//! The status and its parts are converted to JSON in the `agent` crate, because `cluster.js` gets the same objects.
 
 pub use agent::drivers::wire::json::{event, image, instance, leader, node, nodes, project, service, services_of, status, volume};
 use proto::v1;
@@ -12,7 +12,7 @@ pub fn planned(change: &v1::PlannedChange) -> Value {
     json!({ "sign": change.sign, "subject": change.subject, "detail": change.detail })
 }
 
-/// An item of `ca ls --json`. `own`: the folder that runs the command uses this administrator's certificate.
+/// An item of `ca ls --json`. `own` is true if the current project folder uses this administrator's certificate.
 pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     json!({
         "name": admin.name,
@@ -24,7 +24,7 @@ pub fn admin(admin: &v1::Admin, own: bool) -> Value {
     })
 }
 
-/// An item of `plan --json` for something that was changed at the provider without `disco`.
+/// An item of `plan --json` for a provider resource that was changed outside of Disco.
 pub fn drift(line: &str) -> Value {
     json!({ "sign": "!", "subject": "drift", "detail": line })
 }
@@ -57,7 +57,8 @@ pub fn secret(secret: &v1::SecretInfo) -> Value {
     json!({ "name": secret.name, "changed_ms": secret.changed_ms, "used_by": secret.used_by })
 }
 
-/// `value` is text. If the bytes are not UTF-8, `value` is `null` and `hex` has the bytes.
+/// A key and its value. The JSON field `value` is text. If the bytes are not UTF-8, that field is `null`, and the field `hex` has the
+/// bytes.
 pub fn kv(key: &str, value: Option<&[u8]>, version: u64) -> Value {
     let text = value.and_then(|v| std::str::from_utf8(v).ok());
     let mut object = json!({ "key": key, "value": text, "version": version });

@@ -12,8 +12,8 @@ const ADDRESSES_SHOWN: usize = 3;
 /// `disco status` shows at most this many services; `service ls` shows all.
 const SCREEN_MAX: usize = 12;
 
-/// The services for `disco status`. If there are more than `SCREEN_MAX`, those with an update or a problem come first, and those after
-/// `SCREEN_MAX` are only counted.
+/// The services for `disco status`. If there are more than `SCREEN_MAX`, services with an update or a problem come first. The table then
+/// shows the first `SCREEN_MAX` services, followed by the number of omitted ones.
 pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let well = |s: &v1::Service| s.roll == "done" && s.healthy == s.desired && s.unplaced.is_empty();
     let mut ordered: Vec<v1::Service> = services.to_vec();
@@ -28,8 +28,8 @@ pub fn screen(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Str
     text
 }
 
-/// A table with one line for each service. It begins with the first project; the services of other projects follow, each
-/// project under its name.
+/// A table with one line for each service. The first project's services come first. Every further project gets a line with its name,
+/// followed by its services.
 pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> String {
     let mut table = Table::new(&["SERVICE", "RUNNING", "VERSION", "ADDRESSES", "NOTE"]);
     let mut of_projects: Vec<(Project, &v1::Service)> = services.iter().map(|service| (Project::of(&service.name), service)).collect();
@@ -57,8 +57,8 @@ pub fn table(services: &[v1::Service], nodes: &[v1::Node], paint: Paint) -> Stri
     table.render(|h| paint.dim(h), colour)
 }
 
-/// Whether the task does what it should. The cluster decides this (`TaskRecord::is_healthy`). Nodes of earlier releases do not send that
-/// result. In that case, this function derives it from the states of the task and its node.
+/// Whether the task is healthy, as decided by the cluster (`TaskRecord::is_healthy`). Nodes of earlier releases do not send this value, in
+/// which case this function derives it from the states of the task and its node.
 pub fn is_healthy(task: &v1::Task, nodes: &[v1::Node]) -> bool {
     let is_lost = || nodes.iter().any(|node| node.id == task.node && node.state == "lost");
     task.healthy.unwrap_or_else(|| task.state == "exited" || task.state == "running" && !is_lost())
@@ -74,7 +74,7 @@ fn result(run: &v1::Run) -> String {
 
 fn next_run(service: &v1::Service) -> String {
     match service.next_run_ms {
-        _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` ends this", service.name),
+        _ if service.scaled_by_hand => format!("paused, `disco service scale {} 1` resumes it", service.name),
         0 => "not known yet".to_owned(),
         at => units::utc(at),
     }
@@ -86,7 +86,7 @@ fn is_done(service: &v1::Service) -> bool {
     service.desired > 0 && ended == service.desired as usize && service.roll == "done"
 }
 
-/// The addresses of the healthy tasks that run. If the service declares several ports, only the lowest declared port is shown.
+/// The addresses of the running, healthy tasks. If the service declares several ports, only the lowest declared port is shown.
 fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     let first = |task: &v1::Task| task.ports.iter().min_by_key(|(declared, _)| **declared).map(|(_, port)| *port);
     let mut all: Vec<String> = service
@@ -104,7 +104,7 @@ fn addresses(service: &v1::Service, nodes: &[v1::Node]) -> String {
     all.join(" ")
 }
 
-/// The text of the column `NOTE`: runs of a schedule, updates and problems.
+/// The text of the column `NOTE`: scheduled runs, updates and problems.
 fn note(service: &v1::Service) -> String {
     let mut notes = Vec::new();
     if !service.schedule.is_empty() {
@@ -190,13 +190,13 @@ fn tasks(tasks: &[v1::Task], nodes: &[v1::Node], paint: Paint) -> String {
     table.render(|h| paint.dim(h), |column, cell| if column == 2 { paint.state(cell) } else { cell.to_owned() })
 }
 
-/// The ids of the tasks on this node that have not ended.
+/// The ids of this node's tasks, excluding those that have ended.
 pub fn tasks_on(status: &v1::Status, node: &str) -> Vec<String> {
     let tasks = status.services.iter().flat_map(|s| &s.tasks);
     tasks.filter(|t| t.node == node && !matches!(t.state.as_str(), "exited" | "failed")).map(|t| t.id.clone()).collect()
 }
 
-/// The node's name. If the node is not listed, the beginning of its id.
+/// The node's name, or the beginning of its id if the node is not listed.
 pub fn name_of<'a>(id: &'a str, nodes: &'a [v1::Node]) -> &'a str {
     nodes.iter().find(|n| n.id == id).map_or(short(id), |n| n.name.as_str())
 }

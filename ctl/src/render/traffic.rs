@@ -1,14 +1,14 @@
-//! How many requests the public services get, and how many of them fail. Each node reports its totals since its start, so the traffic is
-//! the difference between two answers.
+//! How many requests the public services get, and how many of them fail. Each node reports running totals, so the traffic is the difference
+//! between two reports.
 
 use proto::v1;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// What the nodes have counted at one time.
+/// The nodes' counters at one point in time.
 pub struct Counts {
     at: Instant,
-    /// Maps a node's id and a service to the number of requests and the number of errors.
+    /// Maps `(node id, service)` to `(requests, errors)`.
     of: BTreeMap<(String, String), (u64, u64)>,
 }
 
@@ -31,7 +31,7 @@ impl Counts {
     pub fn since(&self, before: &Counts, node: Option<&str>) -> BTreeMap<String, Traffic> {
         let mut all: BTreeMap<String, Traffic> = BTreeMap::new();
         for ((at, service), (requests, errors)) in self.of.iter().filter(|((at, _), _)| node.is_none_or(|node| node == at)) {
-            // Skip a count that is missing in `before`: it may include requests from before the interval.
+            // Skip a count that is missing in `before`: it may include requests that arrived before the interval began.
             let Some(old) = before.of.get(&(at.clone(), service.clone())) else {
                 all.entry(service.clone()).or_default();
                 continue;
@@ -48,7 +48,7 @@ impl Counts {
 }
 
 impl Traffic {
-    /// `None`: there was no earlier answer.
+    /// `None` if there was no earlier report to compare with.
     pub fn per_second(&self) -> Option<f64> {
         let rate = |over: Duration| (self.requests as f64 / over.as_secs_f64() * 10.0).round() / 10.0;
         (!self.over.is_zero()).then(|| rate(self.over))

@@ -70,11 +70,11 @@ pub struct ListedCopy<'a> {
     pub place: &'a v1::VolumeCopies,
 }
 
-/// All copies of the volume that the cluster lists, the oldest first.
+/// Returns all of the volume's copies that the cluster lists, oldest first.
 pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     let mut all = Vec::new();
     for place in volume.copies.iter().filter(|place| place.at_ms > 0) {
-        // After `disco restore`, the newest copy is among the earlier ones, too.
+        // After `disco restore`, `earlier` also contains the newest copy. Filter that copy out, so that it is not listed twice.
         let earlier = place.earlier.iter().filter(|copy| copy.at_ms != place.at_ms);
         all.extend(earlier.map(|copy| ListedCopy { at_ms: copy.at_ms, snapshot: &copy.snapshot, place }));
         all.push(ListedCopy { at_ms: place.at_ms, snapshot: &place.snapshot, place });
@@ -83,7 +83,7 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
     all
 }
 
-/// A table with one line for each copy. The times have milliseconds, so that `--at` with such a time takes exactly this copy.
+/// A table with one line for each copy. The times have milliseconds, so that passing one to `--at` selects exactly that copy.
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
     for ListedCopy { at_ms, snapshot, place } in copies(volume) {
@@ -92,7 +92,7 @@ pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }
 
-/// `n3` or `S3`.
+/// Returns where the copies are stored: the name of a node, like `n3`, or `S3` for a bucket.
 pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'a str {
     if copies.node.is_empty() { "S3" } else { name_of(&copies.node, &status.nodes) }
 }
@@ -114,13 +114,14 @@ pub fn newest(volume: &v1::Volume) -> Option<&v1::VolumeCopies> {
     volume.copies.iter().filter(|copies| copies.at_ms > 0 && copies.node != volume.node).max_by_key(|copies| copies.at_ms)
 }
 
-/// Why the last copy has failed.
+/// Why the last attempt to copy the volume failed.
 fn problem(volume: &v1::Volume) -> Option<&str> {
     let last = volume.copies.iter().max_by_key(|copies| copies.changed_ms)?;
     Some(last.problem.as_str()).filter(|why| !why.is_empty())
 }
 
-/// `data.3`: the name of a volume that was given up. The number is needed because several such volumes can have the same name.
+/// Returns a name like `data.3` for a given-up volume (a removed volume whose data still exists). The number is needed because several such
+/// volumes can have the same name.
 pub fn numbered(volume: &v1::Volume) -> String {
     format!("{}.{}", volume.name, volume.number)
 }
@@ -161,7 +162,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     lines.into_iter().map(|(name, value)| format!("{name:<11}  {value}\n")).collect()
 }
 
-/// `volume data on n2 (used by db)`, for questions.
+/// Describes a volume for a confirmation prompt, for example `volume data on n2 (used by db)`.
 pub fn sentence(volume: &v1::Volume, status: &v1::Status) -> String {
     let users = if volume.used_by.is_empty() { "not used".to_owned() } else { format!("used by {}", volume.used_by.join(", ")) };
     format!("volume {} on {} ({users})", volume.name, place_of(volume, status))
@@ -177,7 +178,7 @@ pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a
     status.volumes.iter().filter(move |volume| volume.node == node && volume.disk.is_none())
 }
 
-/// The volumes on a node that were replaced by restored copies. Their data stays until a person deletes it.
+/// Returns this node's volumes that restored copies have replaced. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0 && volume.disk.is_none())
 }

@@ -1,10 +1,10 @@
-//! Text that a command shows again and again at the same place of the terminal.
+//! Text that a command keeps redrawing in place on the terminal.
 
 use super::raw;
 
 // Cursor home, then erase to the end of the screen (ECMA-48: CUP, ED).
 const HOME: &str = "\x1b[H\x1b[J";
-/// Ends all colours (ECMA-48: SGR).
+/// Resets all colours (ECMA-48: SGR).
 const PLAIN: &str = "\x1b[0m";
 
 /// The index of a block of text that may be shortened to fit a small terminal.
@@ -35,8 +35,8 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
         let over = blocks.iter().map(Vec::len).sum::<usize>().saturating_sub(most);
         let (Expendable::First(block) | Expendable::Last(block)) = *expendable;
         let Some(block) = blocks.get_mut(block).filter(|_| over > 0) else { continue };
-        // Leave out one extra line, to make room for the line that says how many are missing. The empty line and the heading above the
-        // entries stay.
+        // Remove one extra line, to make room for the line that says how many lines are missing. Always keep the block's first two lines,
+        // which are an empty line and the heading.
         let kept = block.len().saturating_sub(over + 1).max(2);
         if kept + 1 < block.len() {
             let missing = block.len() - kept;
@@ -51,7 +51,7 @@ fn fit(blocks: Vec<String>, expendable: &[Expendable], rows: usize, columns: usi
     lines.map(|line| cut(&line, columns) + "\n").collect()
 }
 
-/// The part of a line that fits. Colours take no space.
+/// Truncates a line to `columns` characters. Colour codes do not count towards the width.
 fn cut(line: &str, columns: usize) -> String {
     let (mut text, mut width, mut in_code, mut has_colour) = (String::new(), 0, false, false);
     // Where the last visible character begins.
@@ -84,11 +84,11 @@ mod tests {
             || vec!["head\n".to_owned(), "\nservices\na\nb\nc\nd\n".into(), "\nproblems\nx\n".into(), "\nevents\n1\n2\n3\n".into()];
         let all = blocks().concat();
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 40, 80), all);
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 16, 80), all, "the cursor has a row of its own");
+        assert_eq!(fit(blocks(), &[First(1), Last(3)], 16, 80), all, "15 lines and the cursor must fit in 16 rows");
         let expected = "head\n\nservices\na\nb\nc\nd\n\nproblems\nx\n\nevents\n… 2 more\n3\n";
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 15, 80), expected);
         let expected = "head\n\nservices\n… 4 more\n\nproblems\nx\n\nevents\n… 3 more\n";
-        assert_eq!(fit(blocks(), &[First(1), Last(3)], 11, 80), expected, "problems stay");
+        assert_eq!(fit(blocks(), &[First(1), Last(3)], 11, 80), expected, "the problems must not be shortened");
         assert_eq!(fit(blocks(), &[First(1), Last(3)], 3, 80), "head\n\n");
     }
 

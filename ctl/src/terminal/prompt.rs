@@ -1,12 +1,12 @@
-//! Asks questions on the terminal: yes or no, or for a secret.
+//! Asks the user for input on the terminal: a yes/no answer, or a secret.
 
 use super::{message::Failure, out::Out, raw::Raw, text::plain};
 use std::io::{self, BufRead as _, IsTerminal as _, Read as _};
 
-/// Enough for every valid answer.
+/// The maximum number of bytes to read for an answer. Every valid answer is shorter.
 const ANSWER_BYTES_MAX: u64 = 1024;
 
-/// Returns whether the person answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
+/// Returns whether the user answers "yes" or "y". If `yes` is set (`--yes`), returns true without asking. Otherwise, if there is no
 /// terminal, returns false without asking. Another thread reads the answer, so that `disco` can do other work meanwhile, such as checking
 /// the time limits of a running script.
 ///
@@ -19,7 +19,7 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
         return Ok(true);
     }
     if !io::stdin().is_terminal() {
-        out.say(format!("{question} no (there is no terminal to ask at; --yes answers yes)"));
+        out.say(format!("{question} no (there is no terminal to prompt on; --yes answers yes)"));
         return Ok(false);
     }
     out.say(format!("{question} [yes/no]"));
@@ -31,11 +31,11 @@ pub async fn ask(out: Out, yes: bool, question: &str) -> Result<bool, Failure> {
     Ok(matches!(answer.trim().to_lowercase().as_str(), "yes" | "y"))
 }
 
-/// Asks for a line of text that the terminal does not show. Enter ends the line, backspace deletes one character, and Ctrl-U deletes the
-/// whole line. Standard input must be a terminal.
+/// Asks for a line of text without echoing it. Enter ends the line, backspace deletes one character, and Ctrl-U deletes the whole line.
+/// Standard input must be a terminal.
 ///
 /// # Errors
-/// The person has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.
+/// The user has pressed Ctrl-C or Ctrl-D, or the terminal cannot be read.
 pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     let what = plain(what);
     let line = smol::unblock(move || {
@@ -50,7 +50,7 @@ pub async fn hidden(out: Out, what: &str) -> Result<Vec<u8>, Failure> {
     line.ok_or_else(|| Failure::negative("nothing was changed"))
 }
 
-/// `None`: the person pressed Ctrl-C or Ctrl-D, or the input has ended.
+/// Collects keystrokes until Enter. Returns `None` if the user pressed Ctrl-C or Ctrl-D, or the input has ended.
 fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Vec<u8>>> {
     let mut line = Vec::new();
     for key in keys {
@@ -60,7 +60,8 @@ fn read_line(keys: impl Iterator<Item = io::Result<u8>>) -> io::Result<Option<Ve
             3 | 4 => break,
             // Ctrl-U
             21 => line.clear(),
-            // A letter may have several bytes. All but the first one begin with the bits 10 (RFC 3629).
+            // Backspace deletes one UTF-8 character, which may have several bytes. All but the first of those bytes begin with the bits
+            // `10` (RFC 3629).
             8 | 127 => while line.pop().is_some_and(|byte| byte & 0xc0 == 0x80) {},
             byte => line.push(byte),
         }

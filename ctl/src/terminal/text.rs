@@ -1,4 +1,4 @@
-//! How text looks on a terminal: colours, control characters, ages and sizes. The current time and the colour setting are
+//! Formats text for the terminal: colours, control characters, ages and sizes. The current time and the colour setting are
 //! arguments, so that tests always get the same text.
 
 use std::io::IsTerminal as _;
@@ -39,7 +39,7 @@ impl Paint {
         self.with("33", text)
     }
 
-    /// Gives each `number` a colour. There are six colours; after the last one, the first one follows again.
+    /// Colours `text` with one of six colours, which `number` selects (modulo six).
     pub fn one_of(self, number: usize, text: &str) -> String {
         const COLOURS: [&str; 6] = ["36", "33", "32", "35", "34", "31"];
         self.with(COLOURS[number % COLOURS.len()], text)
@@ -65,13 +65,14 @@ fn wanted() -> bool {
     !set("NO_COLOR") && std::env::var_os("TERM").is_none_or(|t| t != "dumb")
 }
 
-/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`; they must not move the cursor
-/// or break a table.
+/// Replaces control characters with `?`. Names, reasons and values come from outside of `disco`, and control characters in them could move
+/// the cursor or break a table.
 pub fn plain(text: &str) -> String {
     text.chars().map(|c| if c.is_control() { '?' } else { c }).collect()
 }
 
-/// The age in one unit: `3s`, `5m`, `2h` or `4d`. If `at_ms` is in the future, because a node's clock is ahead of ours, the age is `0s`.
+/// The age in one unit: `3s`, `5m`, `2h` or `4d`. The age is `0s` if `at_ms` is in the future, which can happen when a node's clock is
+/// ahead of ours.
 pub fn age(now_ms: u64, at_ms: u64) -> String {
     let seconds = now_ms.saturating_sub(at_ms) / 1000;
     match seconds {
@@ -82,7 +83,7 @@ pub fn age(now_ms: u64, at_ms: u64) -> String {
     }
 }
 
-/// A number of bytes as disco.d.ts writes sizes: `512KiB`, `1.9GiB`.
+/// Formats a number of bytes in the notation that disco.d.ts uses for sizes: `512KiB`, `1.9GiB`.
 pub fn size(bytes: u64) -> String {
     const UNITS: [(&str, u64); 3] = [("GiB", 1 << 30), ("MiB", 1 << 20), ("KiB", 1 << 10)];
     for (unit, scale) in UNITS {

@@ -1,8 +1,9 @@
-//! A small web server on the person's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
+//! A small web server on the user's machine, for `disco metrics --listen` and `disco ui`. It answers only GET requests.
 //!
-//! Every web page that a person opens can send requests to this machine. The page cannot read the answers, unless its own domain name
-//! resolves to this machine (DNS rebinding). In that case, the requests have that domain name in their `Host` header. So a server at a
-//! loopback address refuses requests for other hosts.
+//! Any web page that the user opens in a browser can send requests to this machine. The page cannot read the answers unless the page's
+//! domain name resolves to this machine (DNS rebinding). In such an attack, the requests have the page's domain name in their `Host`
+//! header. To block the attack, a server that listens on a loopback address refuses every request whose `Host` header names another
+//! host.
 
 use crate::terminal::message::Failure;
 use async_io::Async;
@@ -18,15 +19,15 @@ use std::time::Duration;
 
 /// The maximum number of simultaneous connections. Further connections wait until one of them ends.
 const CONNECTIONS_MAX: usize = 64;
-/// How long a client may take for the head of a request.
+/// How long a client may take to send the request line and the headers.
 const HEAD: Duration = Duration::from_secs(10);
-/// How long to pause after accepting a connection has failed.
+/// How long to pause after a failed `accept`.
 const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 
 pub type Body = UnsyncBoxBody<Bytes, Infallible>;
 pub type Answer = Response<Body>;
 
-/// What the server shows.
+/// Produces the server's answers.
 pub trait Handler: Send + Sync + 'static {
     /// `path` begins with `/`. `query` is empty if the URL has none.
     fn answer(&self, path: &str, query: &str) -> impl Future<Output = Answer> + Send;
@@ -45,7 +46,8 @@ pub async fn serve<H: Handler>(listener: Async<TcpListener>, spawner: &Spawner, 
     accept_each(listener, spawner, CONNECTIONS_MAX, |stream| serve_one(stream, own, handler.clone())).await
 }
 
-/// Runs `carry` for each connection, until the process ends. At most `max` run at the same time; others wait until one of them ends.
+/// Runs `carry` for each connection, until the process ends. At most `max` connections are served at the same time. Further connections
+/// wait until one of them ends.
 pub async fn accept_each<F: Future<Output = ()> + Send + 'static>(
     listener: Async<TcpListener>,
     spawner: &Spawner,
@@ -74,9 +76,9 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
         async move {
             let host = request.headers().get(header::HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
             Ok::<_, Infallible>(match request.method() {
-                _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "this server has another name\n"),
+                _ if own.is_some_and(|own| !names(host, own)) => text(StatusCode::FORBIDDEN, "the Host header does not name this server\n"),
                 &Method::GET => handler.answer(request.uri().path(), request.uri().query().unwrap_or_default()).await,
-                _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is possible\n"),
+                _ => text(StatusCode::METHOD_NOT_ALLOWED, "only GET is allowed\n"),
             })
         }
     });
@@ -84,7 +86,7 @@ async fn serve_one<H: Handler>(stream: Async<TcpStream>, own: Option<SocketAddr>
     let _ = http1::Builder::new().timer(SmolTimer).header_read_timeout(HEAD).serve_connection(HyperIo(stream), service).await;
 }
 
-/// Whether a request for this host is meant for the server at `own`.
+/// Whether the `Host` header `host` names the server at `own`.
 fn names(host: &str, own: SocketAddr) -> bool {
     host == own.to_string() || host.strip_prefix("localhost:").is_some_and(|port| port == own.port().to_string())
 }
@@ -97,7 +99,7 @@ pub fn answer(status: StatusCode, kind: &'static str, content: impl Into<Bytes>)
     stream(status, kind, Full::new(content.into()).boxed_unsync())
 }
 
-/// An answer whose content follows in pieces.
+/// Builds an answer with a streamed body.
 pub fn stream(status: StatusCode, kind: &'static str, body: Body) -> Answer {
     let mut answer = Response::new(body);
     *answer.status_mut() = status;
@@ -122,7 +124,7 @@ pub mod tests {
         }
     }
 
-    /// Answers requests on a free port, and returns what `client` returns. `client` gets the port.
+    /// Starts a server on a free port, and calls `client` with that port. Returns the result of `client`.
     pub fn with_site<H: Handler, T: Send + 'static>(handler: H, client: impl FnOnce(u16) -> T + Send + 'static) -> T {
         let executor = Arc::new(smol::Executor::new());
         let listener = listen(([127, 0, 0, 1], 0).into()).expect("a port is free");

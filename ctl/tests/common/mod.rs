@@ -1,4 +1,5 @@
-//! A project folder with a real cluster, for tests that also damage it. When dropped, it ends everything that it started.
+//! Provides `Project`, a project folder with a real cluster. Tests are free to damage this cluster. Dropping a `Project` ends all processes
+//! of its cluster.
 #![allow(dead_code, reason = "each test file uses its own part")]
 
 pub mod bucket;
@@ -28,9 +29,9 @@ const SERVER_JS: &str = include_str!("../../../scripts/examples/local/server.js"
 /// Makes a `discod` that differs from the normal one. `agent/examples/variant.rs` describes the variants.
 pub fn variant(folder: &Path, name: &str) -> PathBuf {
     let built = Path::new(DISCO).with_file_name("examples").join("variant");
-    assert!(built.is_file(), "cargo build --workspace --examples makes {}", built.display());
+    assert!(built.is_file(), "{} is missing: run `cargo build --workspace --examples`", built.display());
     let path = folder.join(format!("discod-{name}"));
-    // Without debug information the program is a quarter as large. That saves time, because every node gets a copy.
+    // Stripping the debug information shrinks the program to a quarter of its size. That saves time, because every node gets a copy.
     let stripped = Command::new("strip").arg("-o").arg(&path).arg(&built).status();
     if !stripped.is_ok_and(|status| status.success()) {
         fs::copy(&built, &path).expect("the disk works");
@@ -197,8 +198,8 @@ impl Project {
 }
 
 /// A clock that counts sleeps of 10 ms. On an idle machine, this clock shows real time. On a busy machine, each sleep ends late, so the
-/// clock runs slow. The timers of the daemons are late by the same amount. So a time limit that is measured with this clock does not depend
-/// on the machine's load.
+/// clock runs slow. The load delays the timers of the daemons by the same amount. So a duration measured with this clock does not depend on
+/// the machine's load.
 struct Beat {
     count: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -234,7 +235,8 @@ impl Drop for Beat {
 }
 
 /// A client that writes one key after the other and notes which writes were acknowledged. The client stops when this value is dropped, even
-/// if the test fails. Until then, the client's thread keeps the project from being dropped, and so keeps the daemons running.
+/// if the test fails. Stopping matters because the client's thread holds a reference to the project, and the daemons run until the project
+/// is dropped.
 pub struct Writing {
     stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<(Vec<String>, Duration)>>,
@@ -286,7 +288,7 @@ impl Drop for Project {
                 kill(pid);
             }
         }
-        // Tasks continue when their daemon ends. So kill the tasks, and remove their control groups.
+        // Tasks outlive their daemon, so kill them too, and remove their control groups.
         for instance in self.instances() {
             let _ = agent::drivers::runner::end_recorded(&instance.join("data/tasks"), Duration::ZERO);
         }
@@ -300,7 +302,8 @@ pub fn kill(pid: u32) {
     kill_together(&[pid]);
 }
 
-/// Kills all processes at the same moment. Otherwise the remaining nodes restart the first before the last is killed.
+/// Kills these processes all at once. If they were killed one by one, the surviving nodes could restart the first before the last is
+/// killed.
 pub fn kill_together(pids: &[u32]) {
     let _ = Command::new("kill").arg("-9").args(pids.iter().map(u32::to_string)).stderr(Stdio::null()).status();
 }
@@ -310,8 +313,8 @@ pub fn is_running(pid: u32) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// How many times slower than an idle machine the test machine may be. Tests state how long a step takes on an idle machine, and
-/// [`wait_until`] waits this many times as long. The measured times are only printed.
+/// How many times slower than an idle machine the test machine is allowed to be. Tests state how long a step takes on an idle machine, and
+/// [`wait_until`] multiplies that time by this factor. Tests print the durations that they measure, but make no assertions about them.
 pub const SLOWER: u32 = 10;
 
 /// Waits until the condition is true, for at most `within` times [`SLOWER`]. After that, it panics with a message that contains `what` and

@@ -1,4 +1,5 @@
-//! PostgreSQL under load, in a container: copies that were made with a pause are sound, and others are not.
+//! Tests copying (backing up) a PostgreSQL volume while the database is under load. If the cluster pauses the service for the copy, every
+//! copy must be consistent. Without the pause, at least one copy must be broken.
 
 use crate::{
     SOON,
@@ -12,7 +13,8 @@ use std::{
     time::Instant,
 };
 
-/// `client` makes the load. It also starts PostgreSQL with each restored copy, which it finds in a folder of the node.
+/// The service `client` generates the load. The test also uses `client` to check each restored copy: the test moves the copy into a folder
+/// that `client` mounts, and starts PostgreSQL on it there.
 const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -24,15 +26,17 @@ export function configure(cluster) {
 }
 "#;
 
-/// Four clients transfer money. Checkpoints are frequent, so that a short copy meets as many as a long copy of a large database does.
+/// Four clients transfer money. They also request frequent checkpoints, so that even this short copy spans as many checkpoints as a long
+/// copy of a large database would.
 const LOAD: &str = "echo 'checkpoint;' >/tmp/checkpoint; exec pgbench -n -c 4 -R 100 -T 100000 -b tpcb-like@10 -f /tmp/checkpoint@1";
-/// Each transfer adds the same amount to four tables.
+/// Starts PostgreSQL on a restored copy and compares the sums of four tables. Each transfer adds the same amount to all four tables, so the
+/// sums are equal in a consistent copy.
 const CHECK: &str = "cd /shared/copy && rm postmaster.pid && echo \"select count(*) as transfers, sum(delta) = all (values \
     ((select sum(abalance) from pgbench_accounts)), ((select sum(tbalance) from pgbench_tellers)), \
     ((select sum(bbalance) from pgbench_branches))) as sound from pgbench_history\" | \
     setpriv --reuid=postgres --regid=postgres --clear-groups postgres --single -F -D /shared/copy postgres";
 
-/// Copies the volume and restores the copy. Returns the number of transfers in it, or what is wrong with it.
+/// Copies the volume and restores the copy. Returns the number of transfers in the copy, or the check's output if the check fails.
 fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, String> {
     let (name, copy) = (format!("copy{round}"), shared.join("copy"));
     project.ok(&["volume", "backup", "data"]);
@@ -49,7 +53,7 @@ fn try_copy(project: &Project, shared: &Path, round: usize) -> Result<u64, Strin
 #[test]
 fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let image =
-        Path::new(&env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS names the folder of `scripts/tools`")).join("images/postgres.tar");
+        Path::new(&env::var_os("DISCO_TOOLS").expect("DISCO_TOOLS must name the folder of `scripts/tools`")).join("images/postgres.tar");
     let (project, folder) = (Project::new(), tempfile::tempdir().expect("a temporary folder"));
     let (shared, said) = (folder.path().join("shared"), folder.path().join("said"));
     fs::create_dir(&shared).expect("the disk works");
@@ -69,18 +73,18 @@ fn postgres_under_load_is_sound_in_copies_with_a_pause_and_not_without() {
     let (began, copies, mut transfers) = (Instant::now(), rounds(20), 0);
     for round in 0..copies {
         let found = try_copy(&project, &shared, round).unwrap_or_else(|why| panic!("copy {round} is broken: {why}"));
-        assert!(found > transfers, "the load has ended: copy {round} has {found} transfers");
+        assert!(found > transfers, "the load stopped too early: copy {round} has {found} transfers");
         transfers = found;
     }
     println!("{copies} copies of PostgreSQL in {:.1?}; the last one has {transfers} transfers", began.elapsed());
 
-    // Otherwise the loop above would not prove that the pause helps.
+    // Now turn the pause off, and check that a copy breaks. Without this check, the loop above would not prove that the pause helps.
     project.write("cluster.js", &script("0"));
     project.ok(&["apply", "--yes"]);
-    // Only an answer of PostgreSQL shows that a copy is broken: `disco exec` may fail for other reasons.
+    // Treat a copy as broken only if PostgreSQL itself reports the problem, because `disco exec` may fail for other reasons.
     let is_answer = |why: &String| ["sound = ", "FATAL", "PANIC", "ERROR"].iter().any(|word| why.contains(word));
     let broken = (1..=40).find_map(|round| Some((round, try_copy(&project, &shared, copies + round).err().filter(is_answer)?)));
-    let (round, why) = broken.expect("40 copies without a pause are all sound");
+    let (round, why) = broken.expect("at least one of 40 copies without a pause must be broken");
     println!(
         "copy {round} without a pause was broken: {:?}",
         why.lines().find(|line| ["sound = ", "FATAL", "PANIC"].iter().any(|word| line.contains(word)))

@@ -1,4 +1,4 @@
-//! The project folder of a cluster is lost, or its machines get other addresses.
+//! Tests how a user recovers a `hosts` cluster after its project folder was lost, or after its machines got new addresses.
 
 use crate::common::input::{PASSPHRASE, with_line};
 use crate::common::wait_until;
@@ -12,7 +12,8 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     lab.ok(&["kv", "set", "kept", "yes"]);
     let cluster = lab.project.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id").to_owned();
 
-    // Only those files of the folder are left that a person has in a repository. A script must not take the cluster by mistake.
+    // Delete `.disco/`, so that the folder has only the files that a user keeps in version control. Now `disco bootstrap --yes` must refuse
+    // to take over the cluster unless `--take-over` names it. Otherwise a script could take over a cluster by mistake.
     fs::remove_dir_all(lab.project.path().join(".disco")).expect("the folder existed");
     lab.project.write("cluster.js", "export function configure() {}");
     let command = format!("disco bootstrap --yes --take-over {cluster}");
@@ -29,7 +30,7 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
     let status = lab.project.status().expect("the cluster answers");
     assert!(status["services"].as_array().is_some_and(|services| services.len() == 1), "{status}");
 
-    // One machine gets another address, then both do while the cluster does not run.
+    // First, one machine gets a new address. Then both machines get new addresses while the cluster is stopped.
     let ids = |lab: &Lab| {
         let nodes = lab.project.status().expect("the cluster answers")["nodes"].as_array().cloned().expect("the status lists nodes");
         let mut ids: Vec<String> = nodes.iter().map(|node| node["id"].to_string()).collect();
@@ -45,8 +46,8 @@ fn a_cluster_whose_folder_is_lost_is_taken_over_and_its_nodes_follow_the_list_to
             (1..=2).for_each(|number| drop(lab.machine_ok(&["run", &format!("m{number}"), "systemctl", "stop", "disco"])));
         }
         let words = lab.ok(&["bootstrap", "--yes"]);
-        assert_eq!(words.matches("and has this address now").count(), moved.len(), "{words}");
-        assert!(!words.contains("cannot log in"), "the former addresses are of no interest: {words}");
+        assert_eq!(words.matches("its node has moved here from").count(), moved.len(), "{words}");
+        assert!(!words.contains("cannot log in"), "`disco` must not try the former addresses: {words}");
         let mut listed: Vec<String> = (1..=2).map(|number| format!("{}:5080", lab.listed(number))).collect();
         listed.sort();
         wait_until(SOON, "the nodes at their new addresses", || lab.nodes("ready") == listed, || lab.tell());
@@ -66,7 +67,7 @@ fn a_backup_is_restored_only_onto_hosts_without_a_node() {
     with_line(lab.command(&["backup", file]), PASSPHRASE).expect("the cluster makes a backup");
     let restore = || with_line(lab.command(&["restore", file, "--yes"]), PASSPHRASE);
     fs::rename(&disco, &aside).expect("the folder exists");
-    let said = restore().expect_err("the host has a node of the old cluster");
+    let said = restore().expect_err("the restore must fail while the host has a node of the old cluster");
     assert!(said.contains("must not run twice"), "{said}");
     lab.ok(&["destroy", "--yes"]);
     fs::rename(&aside, &disco).expect("the folder exists");

@@ -19,7 +19,7 @@ use std::{
 
 #[test]
 fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
-    // These machines run Debian's own systemd, which tests whether our unit works with it.
+    // These machines run Debian's own systemd, so this test also checks that our unit file works with the real systemd.
     let lab = Lab::new(&[&["--systemd", "real"] as &[_]; 3]);
     let began = Instant::now();
     lab.ok(&["bootstrap", "--yes"]);
@@ -40,18 +40,18 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     assert!(!words.contains("installed"), "the second bootstrap must have nothing to do: {words}");
     println!("again in {:.1?}", began.elapsed());
 
-    // One machine loses its disk, and therefore also its host key.
+    // Wipe one machine's disk, which also gives it a new host key.
     lab.machine_ok(&["remove", "m2"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     lab.start(2);
     let words = lab.refused(&["bootstrap", "--yes"]);
-    assert!(words.contains("has another host key than expected") && words.contains("hint:"), "{words}");
+    assert!(words.contains("has an unexpected host key") && words.contains("hint:"), "{words}");
     lab.is_clean(2);
     lab.write_scripts();
     lab.ok(&["bootstrap", "--yes"]);
     lab.are_nodes(3);
 
-    // All machines lose their power.
+    // Cut the power of all machines.
     for number in 1..=3 {
         lab.machine_ok(&["stop", &format!("m{number}")]);
     }
@@ -65,7 +65,8 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["scale", "3"]);
     lab.are_nodes(3);
 
-    // One machine is off. `disco bootstrap` names it, and its node comes back by itself once the machine is on.
+    // Turn one machine off. `disco bootstrap` must fail with an error that names this machine. Once the machine is on again, its node must
+    // come back by itself.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     let words = lab.refused(&["bootstrap", "--yes"]);
@@ -73,8 +74,8 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.start(3);
     wait_until(SOON, "the node to be ready again", || lab.nodes("ready").len() == 3, || lab.tell());
 
-    // The list also contains a machine under a second name, but getaddrinfo(3) returns the same address for both names. The machine's node
-    // must stay as it is.
+    // Add one of the machines to hosts.js a second time, under another name that resolves to the same address. `disco bootstrap` must
+    // refuse this, and must not change the machine's node.
     let hosts = fs::read_to_string(lab.project.path().join("hosts.js")).expect("the file exists");
     let renamed = format!("0x7f{}", lab.address(2).strip_prefix("127").expect("the machine has a loopback address"));
     let second = format!(", {{ address: '{renamed}', user: 'admin', host_key: '{}' }}];", lab.host_key(2));
@@ -86,7 +87,7 @@ fn three_machines_become_a_cluster_that_is_repaired_and_removed_completely() {
     lab.ok(&["bootstrap", "--yes"]);
     lab.are_nodes(3);
 
-    // If another project lists one of these machines too, `disco` must not change the machine.
+    // Let a second project list the same machines. `disco` must not change them when it runs in that project.
     let other = Project::new();
     for name in ["client.js", "cluster.js", "hosts.js"] {
         other.write(name, &fs::read_to_string(lab.project.path().join(name)).expect("the file exists"));
@@ -113,7 +114,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.ok(&["bootstrap", "--yes"]);
     lab.ok(&["kv", "set", "kept", "yes"]);
 
-    // The first machine is empty now, the others are off, and this folder has no certificate. A second cluster must not be created.
+    // Wipe the first machine, turn the others off, and delete this folder's certificate. Now `disco bootstrap` cannot tell that the cluster
+    // exists. It must fail rather than create a second cluster.
     lab.machine_ok(&["remove", "m1"]);
     lab.start(1);
     lab.write_scripts();
@@ -124,7 +126,7 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     assert!(words.contains("cannot find out whether this cluster runs already") && words.contains("hint:"), "{words}");
     lab.is_clean(1);
     (2..=3).for_each(|number| lab.start(number));
-    // Until the cluster has noticed that its first node is gone, it seems healthy and `disco bootstrap` has nothing to do.
+    // Until the cluster notices that its first node is gone, it seems healthy and `disco bootstrap` does nothing. So keep retrying.
     let is_installed = || lab.machine(&["run", "m1", "systemctl", "is-active", "disco"]).stdout == b"active\n";
     wait_until(
         SOON,
@@ -136,7 +138,8 @@ fn a_lost_certificate_causes_no_second_cluster_and_a_dead_machine_does_not_block
     lab.are_nodes(3);
     assert_eq!(lab.project.ok(&["kv", "get", "kept"]), "yes\n", "the cluster must be the same");
 
-    // One machine is gone for good. `disco scale` removes its node, names the machine, and does not wait for it again.
+    // Simulate a machine that is gone for good. `disco scale` must remove its node and report the failed login. A second `disco scale`
+    // must not wait for the machine either.
     lab.machine_ok(&["stop", "m3"]);
     wait_until(SOON, "the status to show the lost node", || lab.nodes("lost").len() == 1, || lab.tell());
     for _ in 0..2 {
@@ -203,7 +206,7 @@ fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     let (program, processes) = look();
     assert_eq!(program, digest(&older));
 
-    // The daemon may not choose the program: root would run it.
+    // The daemon's user must not be able to choose the runner's executable, because the runner runs as root.
     let as_daemon = format!("{} /usr/local/bin/discod runner --renew /run/disco/runner.sock", unit::AS_NODE);
     let copied = "cp /usr/local/bin/discod /tmp/discod && echo >>/tmp/discod && chmod 755 /tmp/discod";
     lab.machine_ok(&["run", "m1", "sh", "-c", copied]);
@@ -218,7 +221,7 @@ fn an_upgrade_reaches_the_process_of_root_that_runs_the_tasks() {
     lab.ok(&["upgrade", "--back"]);
     assert_eq!(look(), (digest(&older), processes), "the processes must be the same");
 
-    // Change the machine as if an earlier release had installed it: the daemon starts the tasks, as its own user.
+    // Make the machine look as if an earlier release had installed it: the daemon itself starts the tasks, as its own user.
     lab.machine_ok(&["run", "m1", "sh", "-c", FORMER]);
     let shows = |command: &str, words: &str| {
         let output = lab.disco(&[command]);

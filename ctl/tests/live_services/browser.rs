@@ -1,4 +1,4 @@
-//! `disco metrics` and `disco ui` on a real cluster, and the page in a real browser.
+//! Tests `disco metrics` and `disco ui` on a real cluster. The test opens the web page of `disco ui` in a real browser.
 
 use crate::common::{Project, wait_until};
 use serde_json::{Value, json};
@@ -13,7 +13,7 @@ use std::{
 
 const SOON: Duration = Duration::from_secs(30);
 
-/// `chatty` writes a line that would become an element of the page if the page took it for HTML.
+/// The service `chatty` logs a line that contains an HTML tag. The web page must show this line as text, and not interpret it as HTML.
 const SERVICES: &str = "
 export async function init() { return new Cluster({ name: 'example', provider: await LocalProvider.init({ name: 'l' }) }) }
 export function configure(cluster) {
@@ -21,7 +21,7 @@ export function configure(cluster) {
   cluster.service('db', { command: ['/bin/sleep', '1000'], replicas: 2 });
 }\n";
 
-/// A program that serves until it is dropped, and the first line that it printed.
+/// A server process, which is killed when this value is dropped. `line` is the line of its output that says where it listens.
 struct Server {
     child: Child,
     line: String,
@@ -39,13 +39,13 @@ impl Server {
 
 impl Drop for Server {
     fn drop(&mut self) {
-        // The browser is a child of ChromeDriver, and would outlive it.
+        // Kill the whole process group, because the browser is a child of ChromeDriver and would outlive it.
         let _ = Command::new("kill").args(["-KILL", "--", &format!("-{}", self.child.id())]).status();
         let _ = self.child.wait();
     }
 }
 
-/// Chromium without a window, which ChromeDriver controls (<https://www.w3.org/TR/webdriver2/>).
+/// A headless Chromium, controlled through ChromeDriver (<https://www.w3.org/TR/webdriver2/>).
 struct Browser {
     driver: Server,
     session: String,
@@ -115,8 +115,8 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
     for text in ["example", "healthy", "3 nodes", "chatty", "2 of 2 healthy", "<img id=evil src=x> hello"] {
         wait_until(SOON, &format!("`{text}` on the page"), || shown(text), || browser.eval("document.body.innerText").to_string());
     }
-    assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "text of the cluster is no HTML");
-    assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "one link");
+    assert_eq!(browser.eval("document.querySelectorAll('#evil').length"), 0, "log lines must not be interpreted as HTML");
+    assert_eq!(browser.eval("document.querySelectorAll('#map path').length"), 1, "the map must show one link");
     for (width, scheme, back) in
         [(1360, "light", "rgb(245, 245, 248)"), (1360, "dark", "rgb(19, 19, 26)"), (390, "dark", "rgb(19, 19, 26)")]
     {
@@ -124,11 +124,11 @@ fn the_page_shows_the_cluster_on_wide_and_narrow_screens_and_prometheus_gets_the
         wait_until(SOON, "the colours", || browser.eval("getComputedStyle(document.body).backgroundColor") == back, String::new);
         browser.eval("dispatchEvent(new Event('resize'))");
         let fits = browser.eval("document.documentElement.scrollWidth <= innerWidth");
-        assert_eq!(fits, true, "the page fits into {width} points");
+        assert_eq!(fits, true, "the page must fit into {width} points");
         browser.picture(&format!("{width}-{scheme}"));
     }
-    // Another program on this machine does not know the address.
+    // The page's URL contains a random part, which other programs on this machine do not know. A request without that part must fail.
     let other = url.rsplit_once("/").and_then(|(url, _)| url.rsplit_once('/')).expect("the URL has a path").0;
-    let refused = ureq::get(format!("{other}/state")).call().expect_err("the address lacks its random part");
+    let refused = ureq::get(format!("{other}/state")).call().expect_err("a URL without the random part must be refused");
     assert!(matches!(refused, ureq::Error::StatusCode(404)), "{refused}");
 }

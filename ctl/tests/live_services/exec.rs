@@ -1,5 +1,5 @@
-//! Tests programs that run in the environment of a task (`disco exec`), copies of files to and from that environment (`disco cp`), and
-//! connections to the ports of tasks (`disco forward`).
+//! Tests three commands: `disco exec` runs a program in the environment of a task, `disco cp` copies files to and from that environment,
+//! and `disco forward` connects to a port of a task.
 
 use crate::{
     common::{DISCO, Project},
@@ -31,7 +31,7 @@ fn run(mut command: Command, input: &str) -> Output {
     output
 }
 
-/// Sends back each line, on any number of connections at the same time.
+/// A server that echoes each line, and handles any number of connections at once.
 const ECHO: &str = r#"use IO::Socket::INET; $SIG{CHLD} = "IGNORE";
 my $listener = IO::Socket::INET->new(LocalAddr => $ENV{DISCO_ADDRESS}, LocalPort => $ENV{PORT}, Listen => 64, ReuseAddr => 1) or die "$@";
 while (1) { my $caller = $listener->accept or next; if (!fork) { $caller->autoflush(1); print $caller $_ while <$caller>; exit } close $caller }"#;
@@ -53,7 +53,7 @@ fn a_port_of_a_private_service_is_reachable_on_this_machine() {
         stream
     };
     let mut open: Vec<TcpStream> = (0..5).map(connect).collect();
-    // All connections are open at the same time, and the last one is served first.
+    // All connections are now open at the same time. Use them in reverse order, newest first.
     while let Some(mut stream) = open.pop() {
         let sent = format!("connection {}\n", open.len()).repeat(10_000);
         let mut writer = stream.try_clone().expect("there are enough file descriptors");
@@ -76,7 +76,7 @@ fn a_port_of_a_private_service_is_reachable_on_this_machine() {
 #[test]
 fn exec_runs_a_program_in_the_environment_of_a_task_on_any_node() {
     let project = up();
-    // All words after the task belong to the program, so `--dir` cannot be the last one.
+    // `disco exec` passes all arguments after the task to the program, so `--dir` cannot be appended. Use `DISCO_DIR` instead.
     let disco = |args: &[&str]| {
         let mut command = Command::new(DISCO);
         command.env("DISCO_DIR", project.path()).args(args);

@@ -24,14 +24,14 @@ use std::{
 };
 use tasks::{Task, nodes_of};
 
-/// Time limit for one step on a quiet machine.
+/// Time limit for one step on an idle machine.
 const SOON: Duration = Duration::from_secs(15);
 
 fn up() -> Project {
     let project = Project::new();
     project.ok(&["bootstrap", "--yes"]);
     let tasks = project.answering_tasks("hello");
-    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after bootstrap, three tasks answer, each on a node of its own: {tasks:?}");
+    assert_eq!((tasks.len(), nodes_of(&tasks).len()), (3, 3), "after the bootstrap, three tasks must answer on three nodes: {tasks:?}");
     project
 }
 
@@ -89,7 +89,7 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
             assert_eq!(project.task_pids("hello"), before, "tasks must continue while their daemon is down");
             println!(
                 "kill {name} of {} daemon: the same three tasks answer {took:.2?} after the daemon is ready again",
-                if leads { "the leader's" } else { "an" }
+                if leads { "the leader's" } else { "another node's" }
             );
         }
     }
@@ -117,7 +117,8 @@ fn three_copies_answer_and_killed_copies_are_replaced() {
     down(&project);
 }
 
-/// A silent node is lost after 5 s, and its tasks move 5 s later. When the node comes back, it stops the tasks that were moved.
+/// The cluster marks an unresponsive node as lost after 5 s. After another 5 s, other nodes start replacements for that node's tasks. When
+/// the lost node comes back, it stops its old tasks.
 #[test]
 fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     let project = up();
@@ -132,14 +133,14 @@ fn tasks_of_a_silent_node_move_and_the_node_stops_them_when_it_returns() {
     };
     wait_until(Duration::from_secs(12), "three tasks that answer on the other two nodes", elsewhere, || project.tell());
     println!("a node fell silent: three answer on the other two after {:.2?}", began.elapsed());
-    assert!(is_running(moved.pid), "the cluster cannot stop a task on a silent node");
+    assert!(is_running(moved.pid), "the task must still run, because the cluster cannot reach its node");
     signal(agent, "-CONT");
     wait_until(SOON, "the returned node to stop the task that was moved", || !is_running(moved.pid), || project.tell());
     project.wait_for_tasks("hello", 3, SOON);
     down(&project);
 }
 
-/// Repeatedly counts how many copies answer, and keeps the smallest number.
+/// Repeatedly counts how many copies answer, and records the lowest count.
 struct Monitor {
     stop: Arc<AtomicBool>,
     fewest: Arc<AtomicUsize>,
@@ -173,8 +174,8 @@ impl Drop for Monitor {
     }
 }
 
-/// The cluster may replace a copy after this function has listed the copy and before it sends the request. So if too few copies answer, the
-/// function repeats the count until the list stays the same.
+/// Counts the copies that answer now. A copy may be replaced after it is listed here but before it gets the request. So if too few copies
+/// answer, the function counts again until the list of copies stops changing.
 fn answering_now(project: &Project) -> usize {
     let (mut best, mut before) = (0, Vec::new());
     loop {
@@ -191,7 +192,7 @@ fn answering_now(project: &Project) -> usize {
 fn with_greeting(word: &str) -> String {
     let script = include_str!("../../../scripts/examples/local/cluster.js");
     let changed = script.replace("GREETING: \"hello\"", &format!("GREETING: \"{word}\""));
-    assert_ne!(script, changed, "the example sets GREETING");
+    assert_ne!(script, changed, "the example must set GREETING");
     changed
 }
 
@@ -203,7 +204,7 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
     project.wait_for_tasks("hello", 5, SOON);
     assert_eq!(nodes_of(&project.tasks("hello")).len(), 3, "five tasks must be spread over three nodes");
     let planned = project.disco(&["plan"]);
-    assert_eq!(planned.status.code(), Some(2), "`plan` shows that a person scaled the service");
+    assert_eq!(planned.status.code(), Some(2), "`disco plan` must show that the service was scaled by hand");
     assert!(text(&planned.stdout).contains("5 (by hand) -> 3"), "{}", text(&planned.stdout));
     project.ok(&["apply", "--yes"]);
     project.wait_for_tasks("hello", 3, SOON);
@@ -232,7 +233,8 @@ fn an_update_replaces_copies_without_downtime_and_can_be_rolled_back() {
         let listens = format!("{} listens on", task.id);
         assert!(logs.contains(&listens), "`{listens}` is not in:\n{logs}");
     }
-    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. It only says that there is no log of it.
+    // The cluster forgets finished tasks, so it cannot know whether task 999 ever existed. The error only says that there is no log for
+    // that task.
     for how in [vec!["logs", "hello", "--task", "999"], vec!["logs", "hello", "--task", "hello.999", "-f"]] {
         let refused = project.disco(&how);
         let said = text(&refused.stderr);

@@ -1,4 +1,5 @@
-//! The test cloud with machines, and a project folder with the AWS example.
+//! Provides a simulated AWS cloud whose instances run as test machines, and a project folder with the AWS example scripts. The cloud
+//! consists of moto, an AWS simulator, behind a proxy that can add delays and faults (see `scripts/cloud`).
 
 use crate::running::Running;
 use serde_json::Value;
@@ -10,7 +11,7 @@ use std::{
 };
 
 const TOP: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-/// Variables that the developer's shell may have, but that must not reach the test.
+/// Environment variables that may be set in the developer's shell, but must not leak into the test.
 const FOREIGN: [&str; 4] = ["AWS_PROFILE", "AWS_SESSION_TOKEN", "AWS_EC2_METADATA_SERVICE_ENDPOINT", "SSH_AUTH_SOCK"];
 
 pub struct Cloud(Running);
@@ -65,11 +66,11 @@ impl Cloud {
     /// Kills discod on an instance; its service manager starts it again.
     pub fn kill_daemon(&self, instance: &str) {
         const KILL: &str = r#"for p in /proc/[0-9]*; do [ "$(readlink $p/exe)" != /usr/local/bin/discod ] || { kill -9 ${p#/proc/} && echo killed; }; done"#;
-        assert!(self.prints(instance, KILL).starts_with("killed"), "discod runs on {instance}");
+        assert!(self.prints(instance, KILL).starts_with("killed"), "discod was not running on {instance}");
     }
 }
 
-/// A replacement for the program of arm64 machines, which these tests do not have: an ELF header (elf(5)) and zeros after it.
+/// Returns a fake `discod` for arm64 machines: an ELF header (elf(5)) followed by zeros. These tests have no real arm64 build.
 pub fn for_arm64() -> Vec<u8> {
     let mut header = vec![0; 64 * 1024];
     header[..8].copy_from_slice(&[0x7f, b'E', b'L', b'F', 2, 1, 1, 0]);
@@ -77,7 +78,7 @@ pub fn for_arm64() -> Vec<u8> {
     header
 }
 
-/// A project folder with an example and its own SSH key.
+/// A project folder with example scripts and its own SSH key.
 pub struct Project<'a> {
     cloud: &'a Cloud,
     folder: tempfile::TempDir,
@@ -89,7 +90,7 @@ impl<'a> Project<'a> {
         Project::of(cloud, "aws")
     }
 
-    /// `example`: a folder in `scripts/examples`.
+    /// Creates a project from the scripts in `scripts/examples/<example>`.
     pub fn of(cloud: &'a Cloud, example: &str) -> Project<'a> {
         let folder = tempfile::tempdir().expect("a temporary folder");
         for name in ["client.js", "cluster.js"] {
@@ -102,7 +103,8 @@ impl<'a> Project<'a> {
         Project { cloud, folder, disco: env!("CARGO_BIN_EXE_disco").into() }
     }
 
-    /// Uses another `disco` than the one under test, with the `discod` beside it.
+    /// Makes the project use this `disco` executable instead of the one that was built with the test. That executable uses the `discod`
+    /// next to it.
     pub fn with(self, disco: &Path) -> Project<'a> {
         Project { disco: disco.to_owned(), ..self }
     }
@@ -195,7 +197,7 @@ impl<'a> Project<'a> {
         self.cloud.client().describe_addresses(&self.ours()).expect("EC2 answers")
     }
 
-    /// Numbers of instances, security groups, key pairs and addresses of this cluster.
+    /// Counts this cluster's instances, security groups, key pairs and addresses.
     pub fn resource_counts(&self) -> [usize; 4] {
         let client = self.cloud.client();
         let groups = client.describe_security_groups(&[], &self.ours()).expect("EC2 answers").len();

@@ -1,5 +1,5 @@
-//! Tests clusters in the test cloud, from an empty account to a healthy cluster and back. Each running instance is a simulated machine with
-//! an sshd that runs its user-data. Needs root.
+//! Tests the whole life cycle of a cluster in the test cloud, from an empty account to a healthy cluster and back. Each running instance is
+//! a simulated machine, which has an sshd and runs the instance's user-data script. Needs root.
 
 #[path = "../common/bucket.rs"]
 mod bucket;
@@ -28,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Time limit for one step, on a machine that is ten times slower than a quiet one.
+/// Time limit for one step. It allows for a machine that is ten times slower than an idle one.
 const SOON: Duration = Duration::from_secs(300);
 
 #[test]
@@ -42,7 +42,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     let again = project.ok(&["bootstrap", "--yes"]);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "{again}");
 
-    // Every node keeps the program for the other architecture, whether `disco` or the leader launched its machine.
+    // Every node stores a `discod` executable for the other CPU architecture, no matter whether `disco` or the leader launched its machine.
     let kept = "sha256sum /var/lib/disco/artifacts/*";
     for instance in project.instances() {
         let listed = cloud.prints(&instance.id, kept);
@@ -50,7 +50,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         assert!(listed.lines().count() == 1 && path.trim().ends_with(digest), "{}: {listed}", instance.id);
     }
 
-    // A machine is terminated, but not by the cluster. The cluster must replace it.
+    // Terminate a machine directly through EC2. The cluster must replace it.
     let leader = project.leader().expect("the status could be read");
     let victim = project.instances().into_iter().find(|instance| instance.id != leader).expect("the cluster has three instances");
     cloud.client().terminate_instances(std::slice::from_ref(&victim.id)).expect("EC2 terminates the instance");
@@ -59,7 +59,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
         ids.len() == 3 && !ids.contains(&victim.id) && project.ready_managers() == 3
     });
 
-    // The machine with the cluster's public address stops. The address must move, and the cluster must start the machine again.
+    // Stop the machine that has the cluster's public address. The address must move, and the cluster must start the machine again.
     let holder = || project.addresses().remove(0).instance;
     let first_holder = holder().expect("a machine has the address");
     cloud.client().stop_instances(std::slice::from_ref(&first_holder)).expect("EC2 stops the instance");
@@ -67,7 +67,7 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("all three are back", SOON, || project.ready_managers() == 3);
     assert_eq!(project.resource_counts(), [3, 1, 1, 1], "the instances must be repaired, not replaced");
 
-    // A drain moves the address too. When the drain has ended, the address stays where it is.
+    // Draining the node that has the public address moves the address too. Turning the drain off must not move the address back.
     let drained = holder().expect("a machine has the address");
     let nodes = project.status().expect("the cluster answers")["nodes"].as_array().cloned().unwrap_or_default();
     let name = nodes.iter().find(|node| node["instance"] == drained).and_then(|node| node["name"].as_str()).expect("the machine is a node");
@@ -75,13 +75,13 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.until("the address has left the drained node", SOON, || holder().is_some_and(|at| at != drained));
     let before = holder();
     project.ok(&["node", "drain", "--off", name]);
-    // An election does not move it either. Each new leader asks EC2 where the address is.
+    // An election must not move the address either: a new leader asks EC2 which machine has it.
     cloud.order("DELETE", "/log", "");
     cloud.kill_daemon(&project.leader().expect("the status could be read"));
-    project.until("a new leader has looked", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
+    project.until("a new leader asks EC2", SOON, || !cloud.seen("DescribeAddresses").is_empty() && project.ready_managers() == 3);
     assert_eq!((holder(), cloud.seen("AssociateAddress").len()), (before, 0));
 
-    // A port was opened by hand. `disco plan` shows that, and `disco apply` closes the port.
+    // Open a port by hand. `disco plan` must report it, and `disco apply` must close it.
     let group = project.instances()[0].security_groups[0].clone();
     let anybody = Rule::tcp(22, Peer::Ipv4("0.0.0.0/0".into()));
     cloud.client().authorize_ingress(&group, &[anybody]).expect("EC2 opens the port");
@@ -91,7 +91,8 @@ fn a_cluster_is_created_repaired_scaled_down_and_deleted_completely() {
     project.ok(&["apply", "--yes"]);
     assert!(!project.ssh_is_open_to_all() && project.ok(&["plan"]).contains("nothing to change"));
 
-    // Ports are open to everybody only while a service is public there. `disco plan` names those that `disco apply` opens or closes.
+    // A port is open to all addresses only while a public service uses it. `disco plan` lists the ports that `disco apply` will open or
+    // close.
     let open = || {
         let groups = cloud.client().describe_security_groups(std::slice::from_ref(&group), &[]).expect("EC2 answers");
         let of_everybody = groups[0].ingress.iter().filter(|rule| rule.peer == Peer::Ipv4("0.0.0.0/0".into()));
@@ -176,12 +177,12 @@ fn a_killed_and_repeated_bootstrap_creates_each_resource_once() {
     for round in 0..rounds {
         let project = Project::new(&cloud);
         let began = Instant::now();
-        // The times at which the test kills the command are spread over the whole bootstrap, in mixed order.
+        // Vary the moment of the kill from round to round, in shuffled order, so that the kills cover the whole bootstrap.
         let moment = longest.mul_f64(((round * 7 + 3) % rounds.max(3)) as f64 / rounds.max(3) as f64);
         let mut first = project.command(&["bootstrap", "--yes"]).stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("disco starts");
         let admin_certificate = project.disco_folder().join("admin.crt");
-        // The first round kills the command when the cluster is healthy, but port 22 is still open for the installation. The second
-        // bootstrap then installs nothing, but must close the port.
+        // The first round kills the command at a point where the cluster is already healthy but port 22 is still open for the installation.
+        // The second bootstrap then installs nothing, but must close the port.
         while if round == 0 { !admin_certificate.exists() } else { began.elapsed() < moment } {
             assert!(began.elapsed() < SOON, "`disco bootstrap` did not reach this step");
             std::thread::park_timeout(Duration::from_millis(1));

@@ -1,4 +1,4 @@
-//! All machines and the project folder of a cluster are lost. Only its bucket is left.
+//! Tests restoring a cluster that has lost all its machines and its project folder. Only the backups in its S3 bucket are left.
 
 use crate::{
     SOON,
@@ -19,7 +19,8 @@ export function configure(cluster) {
 
 #[test]
 fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
-    // The moto of the test cloud checks signatures, and computes those of lists of folders wrongly. So the bucket is in another one.
+    // The test cloud's moto (the AWS simulator) checks signatures, but miscalculates the signature of a request that lists a folder. So the
+    // bucket is in a second moto, which checks no signatures.
     let (cloud, storage, files) = (Cloud::start(), Storage::start(), tempfile::tempdir().expect("a temporary folder"));
     storage.make_bucket();
     let script = SCRIPT.replace("ENDPOINT", &storage.endpoint);
@@ -33,7 +34,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     [&lost, &project].iter().for_each(|folder| folder.write("cluster.js", &script));
     lost.ok(&["apply", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);
-    // No service uses this volume. `copied/restored.rs` has such a service.
+    // No service uses this volume. `copied/restored.rs` tests a volume that is in use.
     fs::write(files.path().join("photo"), "photo").expect("the disk works");
     lost.ok(&["volume", "import", "data", files.path().to_str().expect("the path is text")]);
     lost.ok(&["volume", "backup", "data"]);
@@ -43,9 +44,10 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     fs::write(project.disco_folder().with_file_name("cluster.age"), storage.get(&key).expect("it stays")).expect("the disk works");
 
     let restore = ["restore", "cluster.age", "--yes"];
-    let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the old cluster still has a machine");
+    let said = with_line(project.command(&restore), PASSPHRASE).expect_err("the restore must fail while the old cluster has a machine");
     assert!(said.contains("must not run twice") && !project.disco_folder().exists(), "{said}");
-    // The test cloud ends a machine some time after the call. Until then, its node could launch another one.
+    // The test cloud terminates a machine only some time after the request. Meanwhile, the machine's node could launch a replacement. So
+    // stop the daemon first.
     let machine = lost.instances().remove(0).id;
     assert_eq!(cloud.prints(&machine, "systemctl stop disco && echo stopped"), "stopped\n");
     cloud.client().terminate_instances(&[machine]).expect("EC2 terminates the instance");
@@ -63,7 +65,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     assert_eq!(
         (project.ready(), project.resource_counts(), cloud.instances().len()),
         (2, [2, 1, 1, 1], 3),
-        "each machine is launched once"
+        "each machine must be launched only once"
     );
     project.ok(&["destroy", "--yes"]);
 }

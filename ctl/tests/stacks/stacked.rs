@@ -1,4 +1,4 @@
-//! Stacks of several services, which need each other.
+//! Checks the stacks (Compose files) that have several interdependent services.
 
 use crate::{
     SOON, Stacks,
@@ -7,12 +7,12 @@ use crate::{
 use std::{collections::BTreeSet, fs, path::Path};
 
 pub fn blog_finds_its_database_again(stacks: &Stacks) {
-    stacks.all_show(8082, "/", "the way to the installer", |page| page.status == 302 && page.head.contains("/wp-admin/install.php"));
+    stacks.all_show(8082, "/", "a redirect to the installer", |page| page.status == 302 && page.head.contains("/wp-admin/install.php"));
     stacks.post(8082, "/wp-admin/install.php", "My site");
     stacks.all_contain(8082, "/", "My site");
     // Only the services of this stack can use the name `db`.
     stacks.fails("vault-vault", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
-    // Neither the container's own address nor a port of a node leads to it.
+    // Other stacks cannot reach the database at its container's IP address either, and no node exposes the database's port.
     let address = stacks.output("blog-db", "busybox ip -4 -o address show scope global | busybox awk '{ print $4 }' | busybox cut -d/ -f1");
     let connect = format!("socat -u OPEN:/dev/null TCP4:{address}:3306,connect-timeout=2");
     stacks.output("blog-db", &connect);
@@ -21,7 +21,7 @@ pub fn blog_finds_its_database_again(stacks: &Stacks) {
     let (site, node) = (stacks.pids("blog-site"), stacks.project.tasks("blog-db")[0].node.clone());
     stacks.pids("blog-db").into_iter().for_each(kill);
     stacks.all_contain(8082, "/", "My site");
-    assert_eq!((stacks.pids("blog-site"), &stacks.project.tasks("blog-db")[0].node), (site, &node), "only the database starts again");
+    assert_eq!((stacks.pids("blog-site"), &stacks.project.tasks("blog-db")[0].node), (site, &node), "only the database may restart");
 }
 
 pub fn code_logs_in_with_its_password(stacks: &Stacks) {
@@ -31,7 +31,7 @@ pub fn code_logs_in_with_its_password(stacks: &Stacks) {
         let stream = std::net::TcpStream::connect((address.as_str(), 2222));
         stream.and_then(|mut stream| std::io::Read::read_exact(&mut stream, &mut greeting)).is_ok_and(|()| greeting == *b"SSH-2.0-")
     };
-    assert!(stacks.addresses.iter().all(greeting), "port 2222 speaks SSH");
+    assert!(stacks.addresses.iter().all(greeting), "port 2222 must speak SSH");
     let login = |password: &str| format!("PGPASSWORD='{password}' psql -h database -U code -d code -tAc 'SELECT 1'");
     assert!(stacks.fails("code-forge", &login("wrong")).contains("password authentication failed"));
     assert_eq!(stacks.output("code-forge", &login("four$five")), "1");
@@ -45,7 +45,7 @@ pub fn gateway_follows_its_routes(stacks: &Stacks) {
         (0..count).filter_map(|_| stacks.ask(first, 8080, "GET", "/hello", "")).map(|page| page.body).collect()
     };
     wait_until(SOON, "both copies to answer in turn", || copies(2).len() == 2, || stacks.project.tell());
-    // The link skips a task that does not answer, also before the cluster knows that the task has ended.
+    // Connections from the proxy to `hello` must skip a task that does not answer, even before the cluster knows that the task has ended.
     let killed = stacks.pids("gateway-hello")[0];
     kill(killed);
     wait_until(SOON, "the copy to be gone", || !Path::new(&format!("/proc/{killed}")).exists(), String::new);
@@ -56,7 +56,7 @@ pub fn gateway_follows_its_routes(stacks: &Stacks) {
                 + &stacks.project.ok(&["logs", "gateway-hello", "--times"])
                 + &stacks.project.ok(&["link", "why", "gateway-proxy", "gateway-hello"])
         };
-        assert!(page.contains("Hostname: "), "a copy that was killed gets no request: {page}\n{}", tell());
+        assert!(page.contains("Hostname: "), "a killed copy must get no requests: {page}\n{}", tell());
     }
 
     let routes = stacks.project.path().join("gateway/routes.yml");
@@ -70,17 +70,18 @@ pub fn files_are_shared(stacks: &Stacks) {
     stacks.all_contain(8083, "/status.php", "\"installed\":true,\"user\":\"admin\"");
     stacks.all_contain(8083, "/jobs", "ran on ");
     let node = |service: &str| stacks.project.tasks(service)[0].node.clone();
-    assert_eq!(node("files-cloud"), node("files-jobs"), "both use one volume");
+    assert_eq!(node("files-cloud"), node("files-jobs"), "services that share a volume must run on the same node");
     stacks.output("files-cache", "redis-cli SET kept 1");
     stacks.project.ok(&["service", "restart", "files-cache"]);
     assert_eq!(
         stacks.output("files-cache", "until redis-cli PING >/dev/null 2>&1; do sleep 0.1; done; redis-cli GET kept"),
         "",
-        "the cache has no volume"
+        "the cache has no volume, so a restart must empty it"
     );
     let volumes = stacks.project.ok(&["volume", "ls"]);
-    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "no volume binds the cache to a node: {volumes}");
-    // `disco plan` shows how long the cluster waits for `db` now, if the file says something else.
+    assert!(volumes.contains("files-cloud") && !volumes.contains("files-cache"), "the cache must not be tied to a node: {volumes}");
+    // Check that the cluster uses the `stop_grace_period` of `db`: change the value in the file, and `disco plan` must show the old and new
+    // timeouts.
     let file = stacks.project.path().join("files.yaml");
     let text = fs::read_to_string(&file).expect("this test made the file");
     stacks.project.write("files.yaml", &text.replace("stop_grace_period: 1m", "stop_grace_period: 2m"));
@@ -90,7 +91,7 @@ pub fn files_are_shared(stacks: &Stacks) {
         "{plan}"
     );
     stacks.project.write("files.yaml", &text);
-    // The proxy is in the network `front`. Of this stack, only `cloud` is in that network, too.
+    // The proxy is in the network `front`. Of this stack's services, only `cloud` is in that network.
     assert!(stacks.output("gateway-proxy", ". /stand-in/http.sh; get cloud:80 /").contains("files of admin"));
     stacks.fails("gateway-proxy", "socat -u OPEN:/dev/null TCP4:db:3306,connect-timeout=3");
 }

@@ -1,4 +1,4 @@
-//! Repeated deploys: earlier versions must leave no process, file or memory behind.
+//! Deploys new versions of a service repeatedly. Earlier versions must not leave processes, files or memory behind.
 
 use super::{GIVEN_BACK_AFTER, Outcome, ScenarioError, lowest, repeated, with_rest};
 use crate::{Sampler, cluster::Cluster};
@@ -12,14 +12,17 @@ use std::{
 pub(super) const PHASE: &str = "deploys";
 
 const COPIES: usize = 3;
-/// Number of deploys in CI. It is enough to see leaks of kilobytes.
+/// Number of deploys in CI. This many are enough to reveal a leak of a few kilobytes.
 const DEPLOYS_IN_CI: usize = 100;
-/// After this many deploys, all lists of limited length in the state (events, answers, the log) are full. Shorter runs begin to measure
-/// after a third of their deploys. In such runs the lists are still growing, but by much less than the allowed growth.
+/// After this many deploys, all bounded lists in the cluster's state (events, stored answers, the log) are full and stop growing. The first
+/// measurement is taken at that point, or in a shorter run after a third of the deploys. In a shorter run the lists are still growing, but
+/// by much less than the budget for growth.
 const FULL_AFTER: usize = 260;
-/// The Raft log grows until the node cuts it. So each measurement takes two values, this many deploys apart, and uses the lower one.
+/// Memory rises and falls, because the Raft log grows until the node compacts it. So each measurement takes two values, this many deploys
+/// apart, and uses the lower one.
 const DEPLOYS_BETWEEN: usize = 30;
-/// Maximum number of files: those that a node keeps for ended tasks (limits.rs, TASK_LOGS_KEPT), and a few of its own.
+/// The maximum number of files in a node's folder. A node keeps the files of some ended tasks (limits.rs, TASK_LOGS_KEPT), and has a few
+/// files of its own.
 const FILES_MAX: usize = 16 * 3 + 32;
 
 pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
@@ -43,7 +46,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let samplers: Vec<Sampler> = nodes.iter().map(|(_, pid)| Sampler::start(*pid)).collect();
     let left = lower(until(cycles)?, until(cycles + DEPLOYS_BETWEEN)?);
     let took = began.elapsed();
-    let status = cluster.wait_for("the last version alone", |status| {
+    let status = cluster.wait_for("the tasks of earlier versions to end", |status| {
         let running = status.services.iter().flat_map(|s| &s.tasks).count();
         status.has_three_ready_managers() && running == COPIES
     })?;
@@ -53,7 +56,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     for (((who, _), sampler), (first, last)) in nodes.into_iter().zip(samplers).zip(first.into_iter().zip(left)) {
         let mut measured = with_rest(&sampler.finish());
         measured.growth = last.saturating_sub(first);
-        let note = format!("{deployed} deploys in {:.0} s; growth from the {mark}th on", took.as_secs_f64());
+        let note = format!("{deployed} deploys in {:.0} s; growth measured from deploy {mark}", took.as_secs_f64());
         outcomes.push(Outcome { phase: PHASE, who, measured, note });
     }
     Ok(outcomes)
@@ -72,7 +75,7 @@ export function configure(cluster) {{
     )
 }
 
-/// Only tasks of the last version may run, and a node may keep only a limited number of files.
+/// Checks that only tasks of the last version are running, and that no node has more than `FILES_MAX` files.
 fn check_no_leftovers(cluster: &Cluster, tasks: &[u32]) -> Result<(), ScenarioError> {
     let stray: Vec<u32> = cluster.task_processes().into_iter().filter(|pid| !tasks.contains(pid)).collect();
     if !stray.is_empty() {
@@ -83,7 +86,7 @@ fn check_no_leftovers(cluster: &Cluster, tasks: &[u32]) -> Result<(), ScenarioEr
         let files = count_files(&folder);
         if files > FILES_MAX {
             return Err(ScenarioError::WrongState(format!(
-                "{files} files lie in the folder of {instance}, at most {FILES_MAX} belong there"
+                "the folder of {instance} contains {files} files, but at most {FILES_MAX} are allowed"
             )));
         }
     }

@@ -39,9 +39,9 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let first = cluster.leader()?;
     let instance = first.instance.clone().unwrap_or_default();
     let folder = cluster.dir().join(".disco/instances").join(&instance);
-    let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the EC2 replacement for", &folder, &error))?;
+    let ec2 = Ec2::with(&folder).map_err(|error| file_error("start the fake EC2 service for", &folder, &error))?;
 
-    // Start the node again, now as a node on a machine that EC2 knows.
+    // Restart the node with the `aws` provider, which sends its requests to the fake EC2 service.
     cluster.kill_if_owned(cluster.process_of(&first)?);
     let path = folder.join("disco.toml");
     let text = fs::read_to_string(&path).map_err(|error| file_error("read", &path, &error))?;
@@ -49,7 +49,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
     let provider = format!("[provider]\nkind = \"aws\"\nregion = \"eu-central-1\"\nendpoint = \"{}\"\n", ec2.endpoint());
     fs::write(&path, format!("{text}{provider}")).map_err(|error| file_error("write", &path, &error))?;
     let began = Instant::now();
-    // The folder is locked until the last thread of the killed process is gone.
+    // Retry the start, because the data folder stays locked until the last thread of the killed process has ended.
     while let Err(error) = ec2::start(&folder) {
         if began.elapsed() > STARTS_WITHIN {
             return Err(file_error("start the node of", &folder, &error));
@@ -67,7 +67,7 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 
     let seen = while_scaling(&cluster, NODES)?;
     if ec2.launched() != NODES {
-        return Err(ScenarioError::WrongState(format!("{} machines were asked for, not {NODES}", ec2.launched())));
+        return Err(ScenarioError::WrongState(format!("{} machines were launched, expected {NODES}", ec2.launched())));
     }
     let leader = seen.into_iter().filter(|(who, _, _)| *who == instance);
     let note = format!("{} machines at once", NODES - 1);

@@ -1,6 +1,6 @@
 //! Brings real programs into the states that have a budget.
 //!
-//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares them with the budgets.
+//! Each scenario makes its own cluster and returns a measurement for each phase. `verdict` compares the measurements with the budgets.
 
 mod capped;
 mod copies;
@@ -33,7 +33,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The measurement of one process. The budget has the name of the phase.
+/// The measurement of one node (or of `disco`) in one phase. A phase is a state, such as `idle-leader`, that has its own budget.
 #[derive(Clone, Debug, serde::Serialize)]
 pub struct Outcome {
     /// Name of the state, a key of `budgets.toml`.
@@ -42,11 +42,11 @@ pub struct Outcome {
     pub who: String,
     /// The numbers.
     pub measured: Measured,
-    /// Remarks for people.
+    /// Free text that is printed with the numbers.
     pub note: String,
 }
 
-/// Why a scenario could not reach its state. That counts as a failure too.
+/// Why a scenario could not reach its state. Such an error counts as a failure, just like an exceeded budget.
 #[derive(Debug, thiserror::Error)]
 pub enum ScenarioError {
     /// The cluster failed.
@@ -58,12 +58,13 @@ pub enum ScenarioError {
     /// The cluster was not in the state that was to be measured.
     #[error("{0}")]
     WrongState(String),
-    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an unexpected election. The scenario runs again.
+    /// Like `WrongState`, but because of an event that can happen on a busy machine, like an unexpected election. The scenario is then
+    /// retried.
     #[error("{0}")]
     Disturbed(String),
 }
 
-/// One state, or several in a row.
+/// A scenario measures one phase, or several phases in a row.
 pub struct Scenario {
     /// Its name for `--scenario`.
     pub name: &'static str,
@@ -89,7 +90,8 @@ impl Scenario {
 
 const ATTEMPTS: usize = 3;
 
-/// How long a state may take to be reached. Disco promises 30 s on an idle machine, and this machine may be ten times slower.
+/// How long to wait for the cluster to reach a state. Disco promises to need at most 30 s on an idle machine, but this machine may be ten
+/// times slower.
 const WAIT_MAX: Duration = Duration::from_secs(300);
 
 /// An idle process that is to be measured.
@@ -100,8 +102,8 @@ struct Resting {
     note: String,
 }
 
-/// Measures all processes at the same time, and repeats this until each fits its budget, or until `WAIT_MAX` is over: nodes return memory
-/// by timers, which run late on a busy machine.
+/// Measures all processes at the same time. Repeats the measurement until each process is within its budget, or until `WAIT_MAX` has
+/// passed. The repetition is needed because a node returns free memory when a timer fires, and timers run late on a busy machine.
 fn resting(processes: &[Resting], window: Duration) -> Vec<Outcome> {
     let budgets = Budgets::shipped();
     let began = Instant::now();
@@ -140,14 +142,16 @@ fn file_error(doing: &str, path: &Path, error: &io::Error) -> ScenarioError {
     ScenarioError::WrongState(format!("cannot {doing} {}: {error}", path.display()))
 }
 
-/// How often to repeat work that must leave nothing behind: few times in CI, many in `scripts/soak`.
+/// How many times to repeat work that must not leak: a few times in CI, and many times in `scripts/soak`.
 fn repeated(variable: &str, in_ci: usize) -> usize {
     std::env::var(variable).ok().and_then(|count| count.parse().ok()).unwrap_or(in_ci)
 }
 
-/// The anonymous memory that a node keeps: the smallest sample of one second, so that memory of work in progress does not count. Samples in
-/// which one of the node's processes is missing do not count either: they are smaller only because a script executor is being replaced. The
-/// footprint is not suitable here: it includes mapped code, which depends on what ran in the last second and cannot grow without end.
+/// Returns the anonymous memory that a node keeps. This is the smallest sample within one second, which excludes the memory of work in
+/// progress. Samples with fewer processes than the others are ignored: they were taken while a script executor was being replaced, so they
+/// are too low.
+/// The footprint is less suitable for finding leaks, because it includes mapped code. The amount of mapped code varies with what ran in the
+/// last second, but it cannot leak.
 fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     let sampler = Sampler::start(pid);
     thread::sleep(Duration::from_secs(1));
@@ -157,41 +161,41 @@ fn lowest(pid: u32) -> Result<u64, ScenarioError> {
     complete.map(|sample| sample.anonymous).min().ok_or_else(|| ScenarioError::WrongState(format!("process {pid} is gone")))
 }
 
-/// How much memory a node keeps after each of several equal pieces of work. `measurements`: the measurements before, between and after
-/// these pieces of work. The result is the smallest difference between two successive measurements. A leak appears in every difference. A
-/// log that was cut earlier or a fragmented heap makes one measurement larger, but not all.
+/// Returns how much memory a node leaks in one batch of work. `measurements` were taken before, between and after several equal batches.
+/// The result is the smallest difference between two successive measurements, because a leak appears in every difference. Other effects,
+/// such as the timing of log compaction or a fragmented heap, enlarge only some of the differences.
 fn growth(measurements: &[u64]) -> u64 {
     measurements.windows(2).map(|pair| pair[1].saturating_sub(pair[0])).min().unwrap_or_default()
 }
 
-/// A node returns memory 10 s after a request. If more requests have come in the meantime, the node notices them only then, and waits
-/// another 10 s.
+/// How long to wait until a node has returned its free memory. A request starts a timer of 10 s. If more requests have arrived when the
+/// timer fires, the node waits another 10 s before it returns the memory.
 const GIVEN_BACK_AFTER: Duration = Duration::from_secs(22);
 
-/// The summary of all samples, but with the medians of the last seconds, when the node was at rest. The median of all samples would depend
-/// on how often the work was repeated.
+/// Summarizes all samples, but takes the medians only from the last seconds, in which the node was idle. A median of all samples would
+/// depend on how often the work was repeated.
 fn with_rest(samples: &[Sample]) -> Measured {
     let at_rest = samples.len().saturating_sub((REST.as_millis() / INTERVAL.as_millis()) as usize);
     let rested = Measured::of(&samples[at_rest..]);
     Measured { footprint_median: rested.footprint_median, anonymous_median: rested.anonymous_median, ..Measured::of(samples) }
 }
 
-/// How long a node is measured at rest. This is long enough that the samples at rest outnumber those taken during a start or an election.
+/// How long an idle node is measured. This is long enough that the idle samples outnumber the samples taken during a start or an election.
 const REST: Duration = Duration::from_secs(5);
 
-/// Waits until no node runs a script, and some seconds more. If a measurement begins and ends with the nodes at rest, its median does not
-/// depend on how many samples were taken during the work.
+/// Waits until no node runs a script, and then for `REST`. Call this at the beginning and the end of a measurement. Most samples are then
+/// taken while the nodes are idle, so the median does not depend on how long the work took.
 fn at_rest(cluster: &Cluster) -> Result<(), ScenarioError> {
     for (who, pid) in cluster.processes() {
         // An idle script ends after 5 s (limits.rs, SCRIPT_IDLE_MS).
         let idle = Sampler::start(pid).wait_for(WAIT_MAX, |sample| sample.scripts == 0);
-        idle.ok_or_else(|| ScenarioError::WrongState(format!("{who} does not come to rest within {} s", WAIT_MAX.as_secs())))?;
+        idle.ok_or_else(|| ScenarioError::WrongState(format!("{who} did not become idle within {} s", WAIT_MAX.as_secs())))?;
     }
     thread::sleep(REST);
     Ok(())
 }
 
-/// Measures every process of the cluster while it grows to this many nodes and becomes idle.
+/// Measures every process while the cluster grows to `nodes` nodes and then becomes idle.
 fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Measured)>, ScenarioError> {
     let (scaled, seen) = watch::during(&cluster.dir(), || {
         cluster.disco(&["scale", &nodes.to_string()])?;
@@ -202,7 +206,7 @@ fn while_scaling(cluster: &Cluster, nodes: usize) -> Result<Vec<(String, u32, Me
     Ok(seen)
 }
 
-/// The number of scenarios that run if the user names none: all but the last two, which do not run on every machine.
+/// The number of scenarios that run by default. The last two are left out, because not every machine can run them.
 pub const DEFAULT_COUNT: usize = ALL.len() - 2;
 
 /// All scenarios. The longest ones come first, which helps if several run at a time.

@@ -1,4 +1,4 @@
-//! The leader while its script runs regularly, and after the script's last call.
+//! Measures the leader while cluster.js runs a function on a timer, and again after the timer was removed.
 
 use super::{Outcome, Resting, ScenarioError, WAIT_MAX, at_rest, resting};
 use crate::{Measured, Sampler, cluster::Cluster};
@@ -11,7 +11,7 @@ use std::{
 pub(super) const STEADY: &str = "leader-with-script";
 pub(super) const AFTER: &str = "leader-after-script";
 
-/// This script runs five times a second, so its executor is never idle and never ends.
+/// This script runs five times a second, so the process that runs it (the script executor) is never idle and never ends.
 const STEADY_JS: &str = r#"
 export function configure(cluster) {
     every("200ms", async () => {
@@ -57,12 +57,12 @@ pub(super) fn run(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioError> {
 pub(super) fn wait_for_key(cluster: &Cluster, key: &str, wanted: impl Fn(&str) -> bool) -> Result<(), ScenarioError> {
     let until = Instant::now() + WAIT_MAX;
     loop {
-        // Before the first call the key does not exist. `kv get` reports that by its exit code.
+        // The key does not exist until the script first sets it. `kv get` reports that by its exit code.
         let seen = cluster.disco(&["kv", "get", key]).map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
         match seen {
             Ok(seen) if wanted(&seen) => return Ok(()),
             seen if Instant::now() > until => {
-                return Err(ScenarioError::WrongState(format!("key {key} is not as wanted after {} s: {seen:?}", WAIT_MAX.as_secs())));
+                return Err(ScenarioError::WrongState(format!("key {key} has the wrong value after {} s: {seen:?}", WAIT_MAX.as_secs())));
             }
             _ => thread::sleep(Duration::from_millis(5)),
         }

@@ -1,5 +1,7 @@
-//! Sixty small programs on three nodes, twenty on each: Disco must start no process of its own for each of them, and need little memory. A
-//! second scenario runs the same number of tasks in containers, and then containers with many open links.
+//! Measures three nodes that run twenty small tasks each. Disco must need little memory for them, and must not start a helper process for
+//! each task.
+//! A second scenario runs the same number of tasks in containers. Then it measures containers that hold many open connections (links) to
+//! another service.
 
 use super::{Outcome, ScenarioError, each_node};
 use crate::cluster::Cluster;
@@ -13,14 +15,14 @@ pub(super) const PUBLIC: &str = "public-node-with-200-links";
 const IMAGE: &str = "DISCO_IMAGE";
 
 const ON_EACH: usize = 20;
-/// After the deploy, nodes return memory 10 s after the last request.
+/// How long to wait after the deploy. Nodes return free memory to the kernel 10 s after the last request.
 const SETTLE: Duration = Duration::from_secs(15);
 const WINDOW: Duration = Duration::from_secs(10);
 
-/// Connections that the callers of [`LINKED_JS`] open on each node.
+/// The minimum number of connections that the `callers` tasks in [`LINKED_JS`] must have open on each node.
 const LINKS: u64 = 200;
 
-/// The daemon and its helpers. There is no helper for each task.
+/// The most processes that a node may have: the daemon and its helpers. This limit detects a node that starts one helper per task.
 const PROCESSES_MAX: usize = 5;
 
 const SLEEPERS_JS: &str = r#"
@@ -36,8 +38,8 @@ export function configure(cluster) {
 }
 "#;
 
-/// On each node: one server, which sends back what it receives, and 19 callers with 11 silent connections each. A caller's standard input
-/// is a named pipe that the caller has opened for writing too, so that the input never ends.
+/// Runs one echo server and 19 callers on each node. Each caller holds 11 idle connections to the server. A caller's standard input is
+/// a named pipe that the caller has opened for writing too, so that the input never ends.
 const LINKED_JS: &str = r#"
 export function configure(cluster) {
     const service = (name, script, options) => cluster.service(name,
@@ -58,7 +60,7 @@ pub(super) fn run_containers(bin_dir: &Path) -> Result<Vec<Outcome>, ScenarioErr
     cluster.add_file(Path::new(&image), "image.tar")?;
     let mut outcomes = measure(&cluster, CONTAINERS_JS, CONTAINERS)?;
     outcomes.extend(measure_links(&cluster, LINKED_JS, LINKED)?);
-    // Measure again with the service made public, so that each node has the process that serves visitors.
+    // Measure again with the service made public, so that each node also runs the process that serves visitors.
     let public = LINKED_JS.replace("replicas: \"every-node\"", "replicas: \"every-node\", ports: [9000], public: \"example.org\"");
     outcomes.extend(measure_links(&cluster, &public, PUBLIC)?);
     Ok(outcomes)
@@ -96,7 +98,7 @@ fn measure(cluster: &Cluster, script: &str, phase: &'static str) -> Result<Vec<O
     let outcomes = each_node(cluster, &spread, WINDOW, |node| (phase, if node.leader { "leads".to_owned() } else { String::new() }))?;
     if let Some(outcome) = outcomes.iter().find(|outcome| outcome.measured.processes > PROCESSES_MAX) {
         return Err(ScenarioError::WrongState(format!(
-            "{} has {} processes of Disco for {ON_EACH} tasks",
+            "{} has {} Disco processes for {ON_EACH} tasks",
             outcome.who, outcome.measured.processes
         )));
     }

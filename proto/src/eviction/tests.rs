@@ -1,5 +1,5 @@
-//! Tests which connection is closed when a port is full. Each test lists events on a port with a small capacity, and the connections that
-//! the port closes after each event.
+//! Tests which connection is closed when a port is full. Each test uses a port with a small capacity. It lists a series of events, each
+//! with the connections that the port must close in response.
 
 use super::*;
 
@@ -9,8 +9,8 @@ fn source(name: &str) -> Source {
     Source::of([10, 0, 0, *name.as_bytes().first().expect("not empty")].into())
 }
 
-/// A listening port with a small capacity. The tests name connections by the letter of their source and a number: `a1`, `a2`, `b1`. For a
-/// known caller, the letter is also the caller's id.
+/// A listening port with a small capacity. A connection's name consists of a letter for its source, followed by a number: `a1`, `a2`, `b1`.
+/// For a known caller, the letter is also the caller's id.
 struct Port {
     table: Table<String>,
     capacity: Capacity,
@@ -53,7 +53,7 @@ impl Port {
         closed.map_or("full".into(), |closed| closed.join(" "))
     }
 
-    /// Each line has the time in milliseconds, a connection, its action and, after `->`, what `step` must return.
+    /// Each line has the form `MILLISECONDS CONNECTION ACTION -> EXPECTED`, where `EXPECTED` is what `step` must return.
     fn play(&mut self, text: &str) {
         for line in text.lines().map(str::trim).filter(|line| !line.is_empty()) {
             let (step, expected) = line.split_once("->").unwrap_or((line, ""));
@@ -64,7 +64,7 @@ impl Port {
     }
 }
 
-// At 8 ms, `c` has two connections and `a` has one, so `c` loses one.
+// At 8 ms, source `c` has two connections and source `a` has one. So the new connection `a6` evicts a connection of `c`.
 #[test]
 fn a_source_that_connects_without_end_replaces_its_own_connections() {
     Port::new(SMALL).play(
@@ -122,8 +122,8 @@ fn a_source_with_many_handshakes_loses_one_at_once_to_a_source_with_fewer() {
     );
 }
 
-// The port remembers the source of `m1`, because `m1` was known. So `m2` gets a place at once and keeps it, while `e1` and `f1` must wait
-// until a handshake is a second old.
+// The port remembers the source of `m1`, because `m1` was a known caller. So `m2` gets a place at once and keeps it, while `e1` and `f1`
+// must wait until one of the other handshakes is a second old and loses its protection.
 #[test]
 fn members_can_reconnect_while_unknown_callers_use_many_sources() {
     Port::new(SMALL).play(

@@ -32,7 +32,7 @@ pub struct Authority(CertifiedIssuer<'static, KeyPair>);
 impl Authority {
     fn new() -> Authority {
         let key = KeyPair::generate_for(&PKCS_ED25519).expect("ring makes keys");
-        let mut params = CertificateParams::new(Vec::new()).expect("no names to refuse");
+        let mut params = CertificateParams::new(Vec::new()).expect("an empty list of names is valid");
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         Authority(CertifiedIssuer::self_signed(params, key).expect("signs itself"))
     }
@@ -70,7 +70,7 @@ pub fn run(test: impl AsyncFnOnce(Stage)) {
     };
     smol::block_on(executor.run(futures_lite::future::or(test(stage), async {
         smol::Timer::after(Duration::from_secs(60)).await;
-        panic!("the test takes longer than a minute");
+        panic!("the test took longer than a minute");
     })));
 }
 
@@ -133,7 +133,7 @@ impl Stage {
         self.channel_as(address, None, &self.cluster_ca, ChannelLimits::default())
     }
 
-    /// A client that shows a certificate of another authority.
+    /// A client that shows a certificate from another authority.
     pub fn with_certificate_of_other_ca(&self, address: SocketAddr) -> Channel {
         self.channel_as(address, Some(self.other_ca.identity()), &self.cluster_ca, ChannelLimits::default())
     }
@@ -173,7 +173,8 @@ pub fn text(reply: &ReadReply) -> String {
     }
 }
 
-/// A service that returns the key of each request. Some keys have a meaning: `sleep`, `slow` and `hang`.
+/// A service that returns the key of each request. Three keys are special: `sleep` delays a read, `slow` delays each message of a stream,
+/// and `hang` makes a stream send nothing.
 struct Echo;
 
 fn key(request: ReadRequest) -> String {
@@ -196,7 +197,7 @@ impl v1::disco_server::Disco for Echo {
 
     async fn read(&self, request: Request<ReadRequest>) -> Result<Response<ReadReply>, Status> {
         let caller = request.extensions().get::<Caller>().expect("the server adds the caller to every request").clone();
-        // Mark the caller as known, as a real service does for callers that it knows.
+        // Mark the caller as known, as a real service does when it recognizes a caller.
         request.extensions().get::<CallerStatusHandle>().expect("the server adds the handle to every request").set(true);
         let key = key(request.into_inner());
         if key == "sleep" {

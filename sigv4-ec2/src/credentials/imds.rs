@@ -22,7 +22,7 @@ const ANSWER_MAX: Duration = Duration::from_secs(3);
 const TOKEN_SECS: u64 = 21_600;
 /// User data has at most 16 KiB. All other answers are shorter.
 const ANSWER_BYTES_MAX: u64 = 32 << 10;
-/// The pause before a request to a busy service is repeated.
+/// How long to wait before retrying if the service is busy.
 const PAUSE: Duration = Duration::from_millis(100);
 
 /// The metadata service of this machine.
@@ -133,7 +133,7 @@ impl Source for Imds {
     }
 }
 
-/// Parses the role's credentials (JSON). Error messages never contain them.
+/// Parses the role's credentials (JSON). Error messages never contain the credentials.
 fn parse(text: &str) -> Result<Credentials, String> {
     let json: serde_json::Value = serde_json::from_str(text).map_err(|_| "the answer is not JSON".to_owned())?;
     let text = |key: &str| json.get(key).and_then(serde_json::Value::as_str).filter(|text| !text.is_empty());

@@ -11,7 +11,7 @@ pub use imds::Imds;
 
 use std::{fmt, io, path::PathBuf, time::SystemTime};
 
-/// An access key. `Debug` does not show its secret, and no public function returns it.
+/// An access key. Its secret is neither shown by `Debug` nor returned by any public function.
 #[derive(Clone)]
 pub struct Credentials {
     pub(crate) key: String,
@@ -41,7 +41,7 @@ impl Credentials {
         self.expires
     }
 
-    /// Removes these secrets from a text: some services repeat a whole signed request in an error.
+    /// Hides the secret key and the session token in a text, because some services echo the whole signed request in their error messages.
     pub(crate) fn hide_in(&self, text: &str) -> String {
         let hidden = |text: String, secret: &str| if secret.is_empty() { text } else { text.replace(secret, "(hidden)") };
         let text = hidden(text.to_owned(), &self.secret);
@@ -51,7 +51,7 @@ impl Credentials {
 
 impl fmt::Debug for Credentials {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        // The key's id is not secret, and people need it to tell credentials apart.
+        // The key's id is not secret, and users need it to see which credentials are in use.
         let token = self.token.as_ref().map(|_| "(hidden)");
         let mut shown = f.debug_struct("Credentials");
         shown.field("key", &self.key).field("secret", &"(hidden)").field("token", &token);
@@ -61,7 +61,7 @@ impl fmt::Debug for Credentials {
 
 /// A place that credentials come from.
 pub trait Source: Send + Sync + fmt::Debug {
-    /// Called for the first request, and again before these credentials expire. It may block for some seconds.
+    /// Called for the first request, and again before the returned credentials expire. It may block for some seconds.
     ///
     /// # Errors
     /// [`CredentialsError`], which never contains a secret.

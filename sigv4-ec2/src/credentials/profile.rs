@@ -1,7 +1,8 @@
 //! Profiles: `~/.aws/config` and `~/.aws/credentials`, as `aws configure` writes them.
 //!
-//! This code uses only keys that are in these files. Some profiles get their keys from another service or program (single sign-on, other
-//! roles, commands). For such a profile, the error contains its name and the command that exports its keys.
+//! This code supports only access keys that are written in these files. Some profiles get their keys from another service or program
+//! (single sign-on, other roles, commands). For such a profile, this code returns an error that names the profile and the command that
+//! exports its keys.
 
 use super::{Credentials, CredentialsError, environment::Environment};
 use std::{
@@ -32,7 +33,7 @@ impl Profile {
         ] {
             let Some(text) = path.map(|path| read(&path)).transpose()?.flatten() else { continue };
             let found = sections(&text).into_iter().filter(|(heading, _)| {
-                // In `config`, only the default profile may lack the word `profile`.
+                // In `config`, only the heading of the default profile may omit the word `profile`.
                 *heading == headings[0] || (*heading == headings[1] && (headings[0] == headings[1] || name == "default"))
             });
             for (_, values) in found {
@@ -84,7 +85,7 @@ fn read(path: &Path) -> Result<Option<String>, CredentialsError> {
     Ok(Some(text))
 }
 
-/// Reads `[heading]` and `key = value`. Indented lines belong to the key above (`s3 =`) and are skipped.
+/// Reads `[heading]` and `key = value`. Skips indented lines, which are nested settings of the preceding key (such as `s3 =`).
 fn sections(text: &str) -> Vec<(String, BTreeMap<String, String>)> {
     let mut found: Vec<(String, BTreeMap<String, String>)> = Vec::new();
     for line in text.lines() {
@@ -98,7 +99,7 @@ fn sections(text: &str) -> Vec<(String, BTreeMap<String, String>)> {
         } else if let (false, Some((key, value)), Some((_, values))) =
             (line.starts_with([' ', '\t']), bare.split_once('='), found.last_mut())
         {
-            // A comment begins with a space and `#`, because secrets may contain `#`.
+            // A `#` begins a comment only if a space comes before it, because secrets may contain `#`.
             let value = value.split(" #").next().unwrap_or_default().trim();
             values.insert(key.trim().to_ascii_lowercase(), value.to_owned());
         }

@@ -33,7 +33,7 @@ impl Client {
         Ok(address)
     }
 
-    /// Assigns an address to a machine. A machine that had the address before loses it. Returns the association's id.
+    /// Assigns an address to a machine. If another machine has the address, that machine loses it. Returns the association's id.
     ///
     /// # Errors
     /// EC2 refuses a machine that is still being launched or that has ended.
@@ -45,7 +45,7 @@ impl Client {
         self.ask(&form, Idempotency::Idempotent, |reply| reply.need("associationId"))
     }
 
-    /// Takes an address from its machine. It is not an error if the association does not exist any more.
+    /// Detaches an address from its machine. It is not an error if the association does not exist any more.
     pub fn disassociate_address(&self, association: &str) -> Result<(), Error> {
         let mut form = self.form("DisassociateAddress");
         form.put("AssociationId", association);

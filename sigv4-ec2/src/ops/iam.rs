@@ -1,17 +1,17 @@
 //! The parts of IAM that a machine needs: a role with its permissions, and the profile that gives the role to a machine.
 //!
-//! Names are unique within an account. AWS needs some seconds until all its services know a new resource: RunInstances may answer
-//! `InvalidParameterValue` for a profile that is ten seconds old.
+//! Names are unique within an account. It takes a few seconds for a new resource to become visible to all AWS services: RunInstances may
+//! answer `InvalidParameterValue` for a profile that is ten seconds old.
 
 use crate::{Client, Error, Tags, form::Form, reply::Element, retry::Idempotency};
 
-/// The policy that lets EC2 machines take on a role.
+/// The policy that lets EC2 machines assume a role.
 const ASSUME_ROLE_POLICY: &str =
     r#"{"Version":"2012-10-17","Statement":[{"Effect":"Allow","Principal":{"Service":"SERVICE"},"Action":"sts:AssumeRole"}]}"#;
 /// The number of policies in one page.
 const PAGE_SIZE: u32 = 100;
 
-/// A set of permissions that a machine can take on.
+/// A set of permissions that a machine can assume.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
     /// Its name.
@@ -20,7 +20,7 @@ pub struct Role {
     pub arn: String,
 }
 
-/// Gives a role to a machine.
+/// An instance profile, which attaches a role to a machine.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct InstanceProfile {
     /// Its name, which [`crate::RunInstances::instance_profile`] takes.
@@ -32,7 +32,7 @@ pub struct InstanceProfile {
 }
 
 impl Client {
-    /// Makes a role that EC2 machines can take on. It has no permissions yet.
+    /// Makes a role that EC2 machines can assume. It has no permissions yet.
     ///
     /// # Errors
     /// [`crate::ErrorCode::EntityAlreadyExists`] if the name is taken.
@@ -52,7 +52,7 @@ impl Client {
         found(self.ask_iam(&form, Idempotency::Idempotent, |result| read_role(result.child("Role").unwrap_or(result))))
     }
 
-    /// Sets what a role may do. `document` is an IAM policy in JSON, which replaces the policy of this name.
+    /// Sets a role's permissions. `document` is an IAM policy in JSON. It replaces any existing policy with the same name.
     pub fn put_role_policy(&self, role: &str, policy: &str, document: &str) -> Result<(), Error> {
         let mut form = self.iam_form("PutRolePolicy")?;
         form.put("RoleName", role);
@@ -146,7 +146,7 @@ fn found<V>(result: Result<V, Error>) -> Result<Option<V>, Error> {
     }
 }
 
-/// IAM's list keys contain `.member`.
+/// Adds tags to a form. Unlike EC2, IAM puts `.member` into the keys of a list's items.
 fn iam_tags(form: &mut Form, tags: &Tags) {
     for (index, (key, value)) in tags.iter().enumerate() {
         form.put(&format!("Tags.member.{}.Key", index + 1), key);

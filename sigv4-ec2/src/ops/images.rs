@@ -61,7 +61,7 @@ impl Architecture {
         }
     }
 
-    /// The name in Ubuntu's image names.
+    /// How Ubuntu's image names spell this architecture.
     fn in_ubuntu_names(&self) -> &str {
         match self {
             Architecture::X86_64 => "amd64",
@@ -71,7 +71,7 @@ impl Architecture {
 }
 
 impl Client {
-    /// Images that match all filters. Always name the owners, because every AWS account can publish an image with any name.
+    /// Images that match all filters. Always pass `owners`, because every AWS account can publish an image with any name.
     ///
     /// # Errors
     /// [`crate::ErrorCode::ImageNotFound`] for an unknown id.
@@ -104,7 +104,8 @@ impl Client {
         Ok(found.into_iter().max_by(|one, other| (one.created, &one.name).cmp(&(other.created, &other.name))))
     }
 
-    /// The newest image of the newest long-term release of Ubuntu that this region has, published by Canonical's account in this partition.
+    /// The newest image of the latest Ubuntu LTS release available in this region. Only images from Canonical's account in the region's AWS
+    /// partition are considered.
     pub fn newest_ubuntu_lts(&self, architecture: &Architecture) -> Result<Option<Image>, Error> {
         let owner = match self.partition() {
             "aws-cn" => UBUNTU_OWNER_CHINA,

@@ -7,14 +7,14 @@ use std::{fmt, net::Ipv4Addr, time::SystemTime};
 /// The number of items in one page. A hundred instances are about 300 KB of XML.
 pub(super) const PAGE_SIZE: u32 = 100;
 
-/// A machine as EC2 reports it. The report may be some seconds behind the last change.
+/// A machine as EC2 reports it. The report may be a few seconds out of date.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Instance {
     /// `i-…`
     pub id: String,
     /// Its state.
     pub state: InstanceState,
-    /// Why it is in that state, if EC2 says: for example `Server.SpotInstanceTermination: …`.
+    /// The reason for that state, if EC2 gives one. For example `Server.SpotInstanceTermination: …`.
     pub state_reason: Option<String>,
     /// `ami-…`
     pub image: String,
@@ -60,7 +60,7 @@ pub struct Instance {
 pub enum InstanceState {
     /// It is being launched or started.
     Pending,
-    /// It runs, but its system may still be booting.
+    /// It is running, but its operating system may still be booting.
     Running,
     /// It is being terminated.
     ShuttingDown,
@@ -100,7 +100,7 @@ impl InstanceState {
         }
     }
 
-    /// Whether it is terminated or being terminated, so that it never comes back.
+    /// Whether it is terminated or being terminated. Such an instance never comes back.
     pub fn is_gone(&self) -> bool {
         matches!(self, InstanceState::ShuttingDown | InstanceState::Terminated)
     }
@@ -157,8 +157,8 @@ impl Client {
         self.change_state(&form, ids)
     }
 
-    /// Terminates instances. Terminating an instance again is not an error for about an hour. After that, EC2 no longer knows the id, and
-    /// the call fails.
+    /// Terminates instances. For about an hour afterwards, it is not an error to terminate them again. After that, EC2 no longer knows the
+    /// id, and the call fails.
     ///
     /// # Errors
     ///
@@ -284,7 +284,7 @@ mod tests {
 
     #[test]
     fn malformed_xml_never_causes_a_panic() {
-        // Parse the sample cut off at each position, and with each byte replaced by a character that XML treats specially or forbids.
+        // At each position, first truncate the sample. Then replace that byte with characters that XML treats specially or forbids.
         let mut refused = 0;
         for at in (0..SAMPLE.len()).filter(|at| SAMPLE.is_char_boundary(*at)) {
             refused += usize::from(read_all(&SAMPLE[..at]).is_err());
@@ -293,7 +293,7 @@ mod tests {
                 refused += usize::from(read_all(&broken).is_err());
             }
         }
-        // Every cut-off sample must be refused, and some of the samples with a replaced byte.
+        // Every truncated sample must be refused, and so must some of the samples with a replaced byte.
         assert!(refused > SAMPLE.len(), "{refused}");
     }
 }

@@ -20,8 +20,9 @@ pub struct RunInstances {
     pub instance_type: String,
     /// How many to launch. EC2 launches all of them or none.
     pub count: u32,
-    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no further instances: it returns the first
-    /// ones, or [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64 ASCII characters.
+    /// Identifies this launch. If EC2 receives the same token again within a day, it launches no further instances: it returns the
+    /// instances of the first request, or [`crate::ErrorCode::IdempotentParameterMismatch`] if other parameters differ. At most 64 ASCII
+    /// characters.
     pub client_token: String,
     /// The name of a key pair.
     pub key_name: Option<String>,
@@ -29,15 +30,15 @@ pub struct RunInstances {
     pub security_groups: Vec<String>,
     /// `None` means the default subnet of a zone that EC2 chooses.
     pub subnet: Option<String>,
-    /// For example `eu-central-1a`; a subnet must be in this zone. `None`: the zone of the subnet, or one that EC2 chooses.
+    /// For example `eu-central-1a`; a subnet must be in this zone. `None` means the subnet's zone, or one that EC2 chooses.
     pub zone: Option<String>,
-    /// Whether the instance gets a public IPv4 address. `None`: as the subnet's settings say.
+    /// Whether the instance gets a public IPv4 address. `None` uses the subnet's setting.
     pub public_address: Option<bool>,
-    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain secrets that stay valid.
+    /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain long-lived secrets.
     pub user_data: Vec<u8>,
-    /// Tags for the instance and its disks, set at launch.
+    /// The tags that the instance and its disks get at launch.
     pub tags: Tags,
-    /// `None` uses the disk settings of the image. Then the disk is possibly unencrypted.
+    /// `None` uses the disk settings of the image. The disk may then be unencrypted.
     pub root_disk: Option<RootDisk>,
     /// How the instance is paid for.
     pub market: Market,
@@ -146,8 +147,8 @@ impl RunInstances {
         }
     }
 
-    /// EC2 accepts the choice of a public address only as a setting of a network interface. All other network settings must then be
-    /// settings of this interface, too.
+    /// In EC2, a public address can be turned on or off only on a network interface. All other network settings must then be set on that
+    /// interface, too.
     fn write_network(&self, form: &mut Form) {
         let Some(public) = self.public_address else {
             form.list("SecurityGroupId", &self.security_groups);

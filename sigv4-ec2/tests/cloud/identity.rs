@@ -1,4 +1,4 @@
-//! Tests how the client gets credentials, in particular those of the machine's role. The tests' metadata service is as strict as EC2's.
+//! Tests how the client gets credentials, in particular those of the machine's role. The fake metadata service is as strict as EC2's.
 
 use crate::setup::{Cloud, Shared, TestClock};
 use sigv4_ec2::{Chain, Client, Credentials, CredentialsError, Environment, Imds, Source};
@@ -58,7 +58,7 @@ fn outside_ec2_the_error_lists_the_searched_places() {
     assert_eq!(error, expected);
 }
 
-/// Returns the same keys each time, valid for `good_for`, and counts the calls.
+/// A source that counts its calls. It always returns the same keys, which expire after `good_for`.
 #[derive(Debug)]
 struct ExpiringSource {
     credentials: Credentials,

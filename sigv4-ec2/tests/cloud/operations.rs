@@ -1,4 +1,4 @@
-//! Tests the operations of EC2 and IAM with moto: resources are created, read, changed and deleted.
+//! Tests the operations of EC2 and IAM against moto: resources are created, read, changed and deleted.
 
 use crate::setup::{Cloud, launch, name, tags};
 use sigv4_ec2::{Architecture, ErrorCode, Filter, InstanceState, Market, Peer, PublicKey, RootDisk, Rule, RunInstances, UBUNTU_OWNER};
@@ -102,7 +102,7 @@ fn the_newest_ubuntu_lts_has_the_right_publisher_and_architecture() {
         .newest_image(UBUNTU_OWNER, noble, &Architecture::Arm64)
         .expect("this user has the permission")
         .expect("the cloud has such an image");
-    assert_eq!(image.id, "ami-0a00000000000a611", "the newest image is not the last one in the list");
+    assert_eq!(image.id, "ami-0a00000000000a611", "expected the newest image, not the last one in the list");
     assert_eq!(client.newest_image(UBUNTU_OWNER, "nothing*", &Architecture::Arm64).expect("this user has the permission"), None);
 }
 
@@ -132,7 +132,7 @@ fn a_security_group_has_the_requested_rules() {
     let ssh = Rule::tcp(22, Peer::Ipv4("198.51.100.7/32".to_owned()));
     let inside = Rule::tcp(5080, Peer::Group(id.clone()));
     let six = Rule::tcp(5080, Peer::Ipv6("2001:db8::/64".to_owned()));
-    // Rules that people add by hand: for ping, for a UDP port, and for all protocols.
+    // Rules that users add by hand: for ping, for a UDP port, and for all protocols.
     let anybody = Peer::Ipv4("0.0.0.0/0".to_owned());
     let rule = |protocol: &str, ports, peer: &Peer| Rule { protocol: protocol.to_owned(), ports, peer: peer.clone() };
     let ping = rule("icmp", Some((8, -1)), &anybody);
@@ -232,7 +232,7 @@ fn a_profile_gives_a_machine_its_role_and_both_can_be_deleted() {
     client.delete_instance_profile(&mark).expect("the profile has no role");
     client.delete_role_policy(&mark, "look").expect("the resource exists");
     client.delete_role(&mark).expect("the role has no policies");
-    // Deleting a profile, a policy or a role twice is no error, so that a clean-up can be repeated.
+    // Deleting a profile, a policy or a role twice is not an error, so that a clean-up can be repeated.
     client.delete_instance_profile(&mark).expect("a repeated deletion succeeds");
     client.delete_role_policy(&mark, "look").expect("a repeated deletion succeeds");
     client.delete_role(&mark).expect("a repeated deletion succeeds");

@@ -45,7 +45,7 @@ fn boto3_sees_the_same_resources() {
     client.terminate_instances(&[id]).expect("this test made the resource");
 }
 
-/// Signs a request from the proxy's log again, with botocore, for the same address and time.
+/// Takes a request from the proxy's log and re-signs it with botocore, using the same address and time.
 const SIGN: &str = r#"
 import json, sys
 from datetime import datetime, timezone
@@ -67,7 +67,7 @@ print(request.headers["Authorization"])
 fn boto3_computes_the_same_signature_for_the_same_request() {
     let cloud = Cloud::take();
     let (key, secret) = (cloud.variable("AWS_ACCESS_KEY_ID"), cloud.variable("AWS_SECRET_ACCESS_KEY"));
-    // moto refuses a session token that we made up. But this test only compares what was sent.
+    // moto refuses our made-up session token. That does not matter, because this test only compares the signatures.
     for token in ["", "a/session+token=="] {
         cloud.order("DELETE", "/log", "");
         let credentials = Credentials::new(key, secret, Some(token.to_owned()).filter(|token| !token.is_empty()));

@@ -1,6 +1,6 @@
 //! Starts the test cloud of `scripts/cloud/up`: moto behind a proxy that can delay, lose and refuse requests.
 //!
-//! The tests of all crates that use EC2 include this file.
+//! Every crate that uses EC2 includes this file in its tests.
 
 use sigv4_ec2::Credentials;
 use std::{
@@ -20,7 +20,7 @@ pub struct Running {
 }
 
 impl Running {
-    /// Starts the cloud with these options of `scripts/cloud/up`, and waits until it is ready.
+    /// Runs `scripts/cloud/up` with these options, and waits until the cloud is ready.
     pub fn start(options: &[&str]) -> Running {
         let mut command = Command::new(UP);
         command.args(options).stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -36,21 +36,22 @@ impl Running {
             }
         }
         let status = running.child.wait().expect("the process is a child of this process");
-        panic!("the test cloud did not start: {UP} ends with {status}; see its output above")
+        panic!("the test cloud did not start: {UP} ended with {status}; see its output above")
     }
 
     pub fn variable(&self, name: &str) -> &str {
         self.variables.get(name).unwrap_or_else(|| panic!("the test cloud did not print {name}"))
     }
 
-    /// The keys of a user. `AWS` may do what a cluster needs (scripts/cloud/policy.json), `ADMIN` everything, and `NOBODY` nothing.
-    /// `PASSER` has the rights for a cluster whose IAM role was created by a person.
+    /// The keys of a user. `AWS` has the rights that a cluster needs (scripts/cloud/policy.json), `ADMIN` has all rights, and `NOBODY` has
+    /// none.
+    /// `PASSER` has the rights for a cluster whose IAM role was created by an administrator, and not by `disco`.
     pub fn credentials(&self, user: &str) -> Credentials {
         let variable = |name: &str| self.variable(&format!("{user}_{name}"));
         Credentials::new(variable("ACCESS_KEY_ID"), variable("SECRET_ACCESS_KEY"), None)
     }
 
-    /// Sends an order to the proxy (see scripts/cloud/proxy.py). Returns the answer.
+    /// Sends a control request to the proxy (see scripts/cloud/proxy.py). Returns the answer.
     pub fn order(&self, method: &str, path: &str, body: &str) -> String {
         let url = format!("{}{path}", self.variable("CLOUD_ORDERS"));
         let answer = match method {

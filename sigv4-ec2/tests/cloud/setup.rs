@@ -1,4 +1,4 @@
-//! Starts the test cloud once for all tests. Only one test at a time uses the cloud, and each test begins with a cloud without faults.
+//! Starts the test cloud once for all tests. Only one test at a time uses the cloud, and injected faults are cleared before each test.
 
 use crate::running::Running;
 use sigv4_ec2::{Client, Clock, Environment, RunInstances, Tags};
@@ -64,7 +64,7 @@ impl Cloud {
         builder.endpoint(self.variable("AWS_ENDPOINT_URL_EC2"))
     }
 
-    /// Runs a Python program that can use boto3, with the addresses of this cloud and all rights.
+    /// Runs a Python program. The program can use boto3, which is set up to access this cloud with all rights.
     pub fn python(&self, program: &str, arguments: &[&str]) -> String {
         let mut command = Command::new(self.variable("CLOUD_PYTHON"));
         command.args(["-c", program]).args(arguments).envs(&self.running.variables);
@@ -72,12 +72,12 @@ impl Cloud {
             .env("AWS_ACCESS_KEY_ID", self.variable("ADMIN_ACCESS_KEY_ID"))
             .env("AWS_SECRET_ACCESS_KEY", self.variable("ADMIN_SECRET_ACCESS_KEY"));
         let output = command.stderr(Stdio::inherit()).output().expect("Python starts");
-        assert!(output.status.success(), "Python ends with {}", output.status);
+        assert!(output.status.success(), "Python ended with {}", output.status);
         String::from_utf8(output.stdout).expect("the output is text")
     }
 }
 
-/// A clock that is wrong by some seconds. It does not really sleep, but counts how long it should have slept.
+/// A clock that is wrong by some seconds. It never sleeps, and only adds up the requested sleep times.
 #[derive(Debug)]
 pub struct TestClock {
     ahead_secs: i64,
@@ -127,7 +127,7 @@ pub fn tags(pairs: &[(&str, &str)]) -> Tags {
     pairs.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned())).collect()
 }
 
-/// A launch that the cloud accepts. Its instances have the tag `mark`, by which the test finds them again.
+/// A launch that the cloud accepts. Its instances have the tag `mark`, so that the test can find them again.
 pub fn launch(mark: &str) -> RunInstances {
     let launch = RunInstances::new("ami-0a00000000000c602", "t4g.micro", mark);
     RunInstances { tags: tags(&[("mark", mark)]), ..launch }

@@ -1,4 +1,5 @@
-//! A database under load: copies that were made during a pause are sound, others are not always.
+//! Tests copies of a database under load. A copy is always consistent if the writer is paused for it. Without a pause, a copy may
+//! be corrupt.
 
 use super::{SECRET, folder, options};
 use disco_copies::{Folder, copy, create, restore};
@@ -12,8 +13,8 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Changes random rows. The small cache makes SQLite write pages before the transaction ends, so the database file is usually inconsistent
-/// without its journal.
+/// A Python script that keeps changing random rows. The small cache makes SQLite write pages before the transaction ends, so the database
+/// file is usually inconsistent without its journal.
 const WRITER: &str = r"
 import os, random, sqlite3, sys
 base = sqlite3.connect(sys.argv[1], isolation_level=None)
@@ -56,7 +57,7 @@ impl Writer {
         kill_process(pid, if pause { Signal::STOP } else { Signal::CONT })?;
         let until = Instant::now() + Duration::from_secs(20);
         while pause && !fs::read_to_string(format!("/proc/{}/stat", self.0.id()))?.contains(") T ") {
-            assert!(Instant::now() < until, "the writer does not stop");
+            assert!(Instant::now() < until, "the writer did not stop in time");
             thread::sleep(Duration::from_millis(1));
         }
         Ok(())
@@ -81,7 +82,8 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
             if !pause {
                 return Ok(());
             }
-            // These files lie between the database and its journal, so that some time passes between reading the two.
+            // The names of these files sort between the database and its journal. So the copy reads the journal some time after the
+            // database.
             for n in 0..if pauses { 2 } else { 20 } {
                 fs::write(data.join(format!("base-{n}")), super::noise(1000 * round + n, 1_000_000))?;
             }
@@ -101,7 +103,7 @@ fn a_database_under_load_is_sound_in_copies_that_were_made_in_a_pause() {
     }
     let paused = started.elapsed();
     // At least one copy made without a pause must be broken. Otherwise the loop above does not prove that the pause helps.
-    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("40 copies without a pause are all sound");
-    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer has seen an error");
+    let broken = (1..=40).find(|round| attempt(rounds + round, false) != "ok").expect("one of 40 unpaused copies should be corrupt");
+    assert!(writer.0.try_wait().is_ok_and(|ended| ended.is_none()), "the writer should still be running");
     println!("{rounds} copies in {paused:?}; copy {broken} without a pause was broken, after {:?}", started.elapsed());
 }

@@ -1,8 +1,8 @@
 //! Decides whether a node that finds no cluster creates a new one.
 //!
 //! The node first looks for a cluster for a while. If several nodes without a cluster see each other, only the one with the lowest id
-//! creates a cluster, and the others look for it. A cluster may answer but admit no node now, because it has no leader or no room. A node
-//! that has seen such a cluster never creates a second one, however long it must wait.
+//! creates a cluster, and the others keep searching until they find that cluster. A cluster may answer but be unable to admit nodes for the
+//! moment, because it has no leader or no room. A node that has seen such a cluster never creates a second one, however long it must wait.
 
 use crate::model::ids::NodeId;
 
@@ -10,17 +10,17 @@ pub struct Forming {
     node: NodeId,
     window_ms: u64,
     deadline: u64,
-    /// A node with a lower id was seen in this window.
+    /// True if a node with a lower id was seen in the current search window.
     yields: bool,
     found: bool,
 }
 
-/// What the node learned from a search in which it asked every seed and no seed admitted it.
+/// The result of an unsuccessful search: the node asked every seed (a configured address of another node), and was not admitted.
 #[derive(Clone, Debug, Default)]
 pub struct Seen {
-    /// Nodes that are in no cluster either.
+    /// Other nodes that are not in a cluster either.
     pub unformed: Vec<NodeId>,
-    /// A cluster answered and uses the CA that this node trusts, but admits no node now.
+    /// True if a cluster with the CA that this node trusts has answered, but cannot admit nodes at the moment.
     pub formed: bool,
 }
 
@@ -46,7 +46,7 @@ impl Forming {
         if !self.yields {
             return Next::Originate;
         }
-        // The node with the lowest id will create the cluster. If that node disappears instead, this node notices it in the next window.
+        // The node with the lowest id will create the cluster. If that node disappears instead, this node will find out in the next window.
         self.yields = false;
         self.deadline = now + self.window_ms;
         Next::LookAgain

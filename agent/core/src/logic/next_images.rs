@@ -1,7 +1,6 @@
-//! Fetches the image of a service's next version while the present task still runs.
+//! Fetches the image of a service's next version while the current task is still running.
 //!
-//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down as long as the download
-//! takes.
+//! A task with a volume must end before its successor starts. Without the early fetch, the service would be down for the whole download.
 
 use super::state::bounded;
 use crate::model::{
@@ -11,7 +10,7 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// The images that the leader wants on this node, keyed by the running task that each image will replace.
+/// The images that the leader wants on this node, keyed by the running task whose successor needs the image.
 #[derive(Default)]
 pub struct NextImages(BTreeMap<TaskNumber, Fetch>);
 
@@ -25,13 +24,13 @@ struct Fetch {
 enum Phase {
     /// The fetch begins at this time.
     Waiting(u64),
-    /// The node has this much of the image, in percent.
+    /// The download is in progress. The value is the completed percentage.
     Fetching(u8),
     There,
 }
 
 impl NextImages {
-    /// Sets all images that are wanted now. Continues with those that were wanted before.
+    /// Replaces the set of wanted images. An image that was already wanted keeps the progress of its fetch.
     pub fn set(&mut self, wanted: Vec<NextImage>) {
         let mut known = std::mem::take(&mut self.0);
         for next in wanted {
@@ -41,9 +40,10 @@ impl NextImages {
         }
     }
 
-    /// Takes the runtime's news about an image. `again_after`: how long to wait after this many failures.
+    /// Handles the runtime's progress report about an image. `again_after` maps the number of earlier failures to the wait before the next
+    /// attempt.
     pub fn handle(&mut self, task: TaskNumber, version: u64, news: ImageNews, now: u64, again_after: impl Fn(u32) -> u64) {
-        // The news can be about an image that is not wanted any more.
+        // The report can be about an image that is not wanted any more.
         let Some(fetch) = self.0.get_mut(&task).filter(|fetch| fetch.next.version == version) else { return };
         match news {
             ImageNews::Percent(percent) => fetch.phase = Phase::Fetching(percent / 10 * 10),
@@ -59,7 +59,8 @@ impl NextImages {
         }
     }
 
-    /// The calls for the runtime that are due. `runs`: whether the task runs. `login`: the login for the image's registry.
+    /// Returns the runtime calls that start the fetches that are due. `runs` says whether a task is running. `login` returns the
+    /// credentials for an image's registry.
     pub fn poll(
         &mut self,
         now: u64,
@@ -79,7 +80,7 @@ impl NextImages {
         self.0.values().filter(|fetch| runs(fetch.next.task)).filter_map(due).min()
     }
 
-    /// Adds the progress of this fetch to the report about a running task.
+    /// If the next image of a running task is wanted, adds the progress of its fetch to the report about that task.
     pub fn complete(&self, seen: &mut TaskSeen) {
         let Some(fetch) = self.0.get(&seen.number) else { return };
         match fetch.phase {

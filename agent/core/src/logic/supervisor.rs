@@ -1,13 +1,15 @@
-//! Supervises this node's tasks: orders and process events go in, calls to the runtime come out.
+//! Supervises this node's tasks: the inputs are orders (which tasks the node must run) and process events, and the outputs are calls to the
+//! task runtime.
 //!
-//! A task starts only under three conditions. The runtime has reported which tasks were on disk when the daemon started, because they may
-//! still run. The orders are trusted: a leader has sent them since the daemon started, or no manager has answered for a while. And no task
-//! that was moved to another node still runs on this node. Without trusted orders, running tasks keep running.
+//! A task starts only if three conditions hold. First, the runtime has reported which tasks were on disk when the daemon started, because
+//! these tasks may still run. Second, the orders are *trusted*. Orders are trusted if a leader has sent them after the daemon started, or
+//! if no manager has answered for a while. Third, all tasks that were moved to another node have ended on this node. Without trusted
+//! orders, running tasks keep running.
 //!
 //! While too few nodes are alive, the orders say "hold": processes end or pause, and no task starts until the orders change.
 //!
-//! A task that needs a lease (`model::lease`) runs only while the node has one. If the task stops because the lease has expired, its
-//! restart policy does not apply.
+//! A task that needs a lease (a time-limited permission from the leader, see `model::lease`) runs only while the node has a valid lease. If
+//! the task stops because the lease has expired, its restart policy does not apply.
 
 use super::{
     lease::HeldLease,
@@ -36,7 +38,7 @@ pub struct TaskSupervisor {
     entries: BTreeMap<TaskNumber, Entry>,
     next_images: NextImages,
     lease: HeldLease,
-    /// Events that came before the runtime had reported all tasks that it found.
+    /// Events that arrived before the runtime finished reporting the tasks on disk.
     early: Vec<(TaskNumber, TaskEvent)>,
     found: bool,
     trusted: bool,
@@ -78,12 +80,13 @@ impl TaskSupervisor {
         self.next_images.set(images);
     }
 
-    /// Sets whether the orders are trusted. Only then does the supervisor start tasks, and end tasks without an order.
+    /// Sets whether the orders are trusted. Until they are, the supervisor starts no task, and does not stop running tasks that have no
+    /// order.
     pub fn set_trusted(&mut self, trusted: bool) {
         self.trusted = trusted;
     }
 
-    /// The leader has granted the lease that this node requested at the time `since`.
+    /// Records that the leader has granted a lease. `since` is the time at which this node requested it.
     pub fn renew_lease(&mut self, since: u64) {
         self.lease.renew(since);
     }
@@ -107,12 +110,12 @@ impl TaskSupervisor {
         self.found
     }
 
-    /// Whether none of the supervised tasks runs any more.
+    /// Whether none of the supervised tasks is running.
     pub fn is_idle(&self) -> bool {
         self.entries.values().all(|entry| !entry.runs())
     }
 
-    /// Whether a task of the service must run here, and does not have its image yet.
+    /// Whether a task of the service should run here but does not have its image yet.
     pub fn awaits_image(&self, service: &str) -> bool {
         let is_new_container = |order: &&TaskOrder| order.wanted && order.service == service && order.spec.container.is_some();
         self.orders.values().filter(is_new_container).any(|order| {
@@ -121,7 +124,7 @@ impl TaskSupervisor {
         })
     }
 
-    /// The runtime has reported everything that was on disk.
+    /// Called once the runtime has reported all tasks that it found on disk.
     pub fn handle_found(&mut self, orders: Vec<TaskOrder>, now: u64) {
         self.found = true;
         for order in orders {
@@ -133,7 +136,8 @@ impl TaskSupervisor {
         }
         for (number, event) in std::mem::take(&mut self.early) {
             self.handle(number, event, now);
-            // Before the daemon restarted, it may have paused the task, even if the task was not ready yet.
+            // It is not known whether the task is paused. The previous daemon process may have paused it, even if the task was not ready
+            // yet.
             if let Some(entry) = self.entries.get_mut(&number).filter(|entry| entry.runs()) {
                 entry.paused = None;
             }
@@ -176,7 +180,7 @@ impl TaskSupervisor {
             // Each of the next three events can arrive late, after the orders have changed. Then it changes nothing.
             TaskEvent::Fetching(percent) => {
                 if let Phase::Fetching { percent: known } = &mut entry.phase {
-                    // Each change becomes a log entry of the cluster, so round down to steps of 10 percent.
+                    // Each change becomes an entry in the replicated log, so round down to steps of 10 percent.
                     *known = percent / 10 * 10;
                 }
             }
@@ -205,7 +209,7 @@ impl TaskSupervisor {
             TaskEvent::OutputLost { lines, bytes } => {
                 if entry.runs() {
                     entry.error = format!(
-                        "at least {lines} lines ({} KiB) are missing in its log, because writing to the disk failed",
+                        "at least {lines} lines ({} KiB) are missing from its log, because writing to the disk failed",
                         bytes.div_ceil(1024)
                     );
                 }
@@ -213,7 +217,7 @@ impl TaskSupervisor {
         }
     }
 
-    /// The calls for the runtime that are due.
+    /// Returns the runtime calls that are due.
     pub fn poll(&mut self, now: u64) -> Vec<TaskCall> {
         let mut calls = Vec::new();
         if !self.found {
@@ -226,7 +230,7 @@ impl TaskSupervisor {
             self.hold(now, &mut calls);
         }
         self.pass_grace(now);
-        // Without trusted orders, no task starts again, so do not end unhealthy tasks.
+        // Without trusted orders, an ended task could not be restarted, so do not end unhealthy tasks.
         if self.trusted {
             self.send_secrets(&mut calls);
             self.stop_unhealthy(now, &mut calls);
@@ -235,7 +239,7 @@ impl TaskSupervisor {
         if self.trusted && !self.has_moved_tasks() {
             self.start(now, &mut calls);
         }
-        // The call with the lease comes first, because the runtime starts no task without it.
+        // The call that passes on the lease comes first, because the runtime cannot start these tasks before it has the lease.
         if let Some(call) = self.shortest_lease(Entry::runs).and_then(|shortest| self.lease.tell(shortest)) {
             calls.insert(0, call);
         }
@@ -251,7 +255,7 @@ impl TaskSupervisor {
         self.entries.keys().any(|number| !self.orders.contains_key(number))
     }
 
-    /// Forgets tasks that have no order any more and do not run.
+    /// Forgets tasks that are not running and no longer have an order.
     fn forget_without_order(&mut self, calls: &mut Vec<TaskCall>) {
         if !self.trusted {
             return;
@@ -277,7 +281,7 @@ impl TaskSupervisor {
                     entry.stop(*number, None, calls);
                 }
                 Phase::Waiting { .. } | Phase::Fetching { .. } | Phase::Held => entry.phase = Phase::Ended { failed: false },
-                // A task that is starting is stopped once the runtime has answered the start.
+                // A task that is starting is stopped once the runtime has answered the `Start` call.
                 Phase::Starting | Phase::Stopping { .. } | Phase::Ended { .. } => {}
             }
         }
@@ -304,7 +308,8 @@ impl TaskSupervisor {
                     let continues = entry.paused == Some(true) && hold.is_none();
                     entry.pause(*number, hold == Some(Hold::Pause), calls);
                     if continues && entry.health.is_checked() {
-                        // The time of the pause does not count.
+                        // A paused task cannot answer health checks. So forget its failures, and restart the grace period if the task is
+                        // not ready yet.
                         entry.health.forgive();
                         entry.phase = Phase::Up { since: if ready { since } else { now }, ready };
                     }

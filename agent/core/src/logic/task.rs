@@ -1,4 +1,4 @@
-//! One task of this node: what it does now, and what follows when it ends.
+//! One task of this node: its current phase, and the decision whether to restart it when it ends.
 
 use super::{health::TaskHealth, state::bounded};
 use crate::model::{
@@ -21,16 +21,16 @@ pub(super) struct Entry {
     /// Consecutive failed attempts to fetch the image.
     pub failed_fetches: u32,
     pub pid: u32,
-    /// The task must stop only for now, because too few nodes are alive.
+    /// The task is stopped only temporarily, because too few nodes are alive.
     pub held: bool,
-    /// Whether the processes are paused; `None` if the task already ran when the daemon started.
+    /// Whether the processes are paused; `None` if that is unknown, because the task was already running when the daemon started.
     pub paused: Option<bool>,
     pub ports: BTreeMap<u16, u16>,
     pub listening: Option<Vec<u16>>,
     pub exit: Option<Exit>,
     pub error: String,
     pub health: TaskHealth,
-    /// The runtime needs the task's secrets to check it.
+    /// True if the runtime has asked for the task's secrets, which it needs to run the task's health check.
     pub lacks_secrets: bool,
     /// The time at which a draining task must be stopped.
     pub drained_at: Option<u64>,
@@ -40,7 +40,7 @@ pub(super) struct Entry {
 pub(super) enum Phase {
     /// No process runs. The task starts at `until`, if the orders still allow it. A container's image is fetched first.
     Waiting { until: u64, has_image: bool },
-    /// `Fetch` was called and is not answered yet. `percent`: how much of the image the node has.
+    /// `Fetch` was called and is not answered yet. `percent`: how much of the image has been fetched.
     Fetching { percent: u8 },
     /// `Start` was called and is not answered yet.
     Starting,
@@ -49,7 +49,7 @@ pub(super) enum Phase {
     /// `Stop` was called, and the end is not reported yet. `failed`: the stop counts as a failure, for example because the task is
     /// unhealthy.
     Stopping { failed: bool },
-    /// No process runs while too few nodes are alive.
+    /// No process runs, because too few nodes are alive.
     Held,
     /// No process runs, and none will be started.
     Ended { failed: bool },
@@ -119,8 +119,8 @@ impl Entry {
         }
     }
 
-    /// When the task counts as running, unless the runtime reports it as ready before. `None`: it already counts as running, a health check
-    /// decides, or no process runs.
+    /// Returns the time at which the task's grace period ends. The task then counts as running, even if the runtime has not reported it as
+    /// ready. Returns `None` if the task already counts as running, if it has a health check, or if no process runs.
     pub fn ready_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready: false } if !self.health.is_checked() => Some(since + self.spec().grace_ms),
@@ -128,7 +128,7 @@ impl Entry {
         }
     }
 
-    /// When a task that is still not healthy must end.
+    /// The time at which the task is stopped unless it has become healthy by then.
     pub fn unhealthy_at(&self) -> Option<u64> {
         match self.phase {
             Phase::Up { since, ready } if self.paused != Some(true) => self.health.deadline(since, ready),
@@ -155,7 +155,8 @@ impl Entry {
         }
     }
 
-    /// Handles a task that does not run because its lease has expired. The task has not failed, so it starts again like a held task.
+    /// Handles a task that was stopped, or not started, because its lease has expired. The task has not failed, so it starts again like a
+    /// held task.
     pub fn handle_lapse(&mut self, now: u64) {
         (self.held, self.phase) = (true, Phase::Stopping { failed: false });
         self.handle_end(None, String::new(), false, now);
@@ -164,7 +165,7 @@ impl Entry {
         }
     }
 
-    /// Decides what happens next with a task that ended or could not be started.
+    /// Decides what happens next to a task that ended or could not be started.
     pub fn handle_end(&mut self, exit: Option<Exit>, why: String, failed: bool, now: u64) {
         let steady = matches!(self.phase, Phase::Up { since, .. } if now.saturating_sub(since) >= STEADY_AFTER_MS);
         let was_stopped = self.phase == Phase::Stopping { failed: false } || !self.order.wanted;
@@ -183,7 +184,7 @@ impl Entry {
         self.paused = Some(false);
         let held = std::mem::take(&mut self.held) && was_stopped && self.order.wanted;
         self.phase = if held {
-            // The orders may have stopped saying "hold" before the process ended.
+            // The hold may have been lifted before the process ended.
             self.error.clear();
             if self.order.hold.is_some() { Phase::Held } else { Phase::Waiting { until: now, has_image: false } }
         } else if was_stopped {

@@ -1,11 +1,13 @@
-//! Join tokens: `DISCO1-<CA digest>-<secret>`, derived from the keyring and never stored.
+//! Creates and checks join tokens, which have the form `DISCO1-<CA digest>-<secret>`. A token is derived from the managers' keyring, and is
+//! never stored.
 //!
-//! The secret of a launch token is an HMAC over the launch's operation, so that a new leader can repeat the identical launch and check
-//! its token. The secret of a person's token is an HMAC over the request for it, so that a retried request gets the same token.
+//! A launch token is for a machine that the cluster launches. Its secret is an HMAC over the launch's operation id, so that a new leader
+//! can repeat the identical launch and check its token. A person's token is one that an administrator has requested. Its secret is an HMAC
+//! over the id of that request, so that a retried request gets the same token.
 //!
 //! The SHA-256 of a secret is the seed of an ed25519 key pair. A joining node signs its request with that key, so it never sends the
-//! secret, and the state stores only the public half. Builds before kind 6 stored the SHA-256 itself: their tokens have the same key pairs,
-//! and remain valid.
+//! secret, and the state stores only the public key. Builds before kind 6 stored the SHA-256 itself. Tokens from those builds yield their
+//! key pairs in the same way, and remain valid.
 
 use crate::model::{
     admin::PublicKey,
@@ -18,23 +20,23 @@ use ring::{
     signature::{Ed25519KeyPair, KeyPair},
 };
 
-/// Since this kind of command, the state stores the public keys of tokens, and a joining node proves that it has its token.
+/// From this command kind on, the state stores the public keys of tokens, and a joining node proves that it has its token.
 pub const KIND_OF_KEYS: u32 = 6;
-/// Bytes of the HMAC that a secret contains: 160 bits.
+/// How many bytes of the HMAC go into a secret (160 bits).
 const SECRET_BYTES: usize = 20;
 
 pub fn launch_token(keyring: &Keyring, ca: &[u8], operation: OperationId) -> String {
     token_text(ca, &launch_secret(keyring, operation))
 }
 
-/// The operation of a launch token; `None` if the token was not made with this keyring.
+/// Returns the launch operation that the token belongs to; `None` if the token was not made with this keyring.
 pub fn check_launch(keyring: &Keyring, cluster: ClusterId, shown: &ShownToken) -> Option<OperationId> {
     let (epoch, index) = shown.launch.strip_prefix('l')?.split_once('.')?;
     let operation = OperationId { cluster, epoch: u32::from_str_radix(epoch, 16).ok()?, index: u64::from_str_radix(index, 16).ok()? };
     (key_of(&launch_secret(keyring, operation)) == shown.key).then_some(operation)
 }
 
-/// A token for a person.
+/// A token that an administrator has requested, as opposed to a launch token.
 pub struct PersonToken {
     pub id: String,
     /// SHA-256 of the secret.
@@ -60,7 +62,7 @@ pub fn key_of(secret: &str) -> TokenKey {
     key_of_hash(&sha256(secret.as_bytes())).expect("SHA-256 has 32 bytes, as many as a seed")
 }
 
-/// The same key from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
+/// Derives the same key as `key_of`, but from the SHA-256 of the secret. `None` if `hash` does not have the length of a SHA-256.
 pub fn key_of_hash(hash: &[u8]) -> Option<TokenKey> {
     let pair = Ed25519KeyPair::from_seed_unchecked(hash).ok()?;
     Some(TokenKey(pair.public_key().as_ref().to_vec()))

@@ -1,7 +1,7 @@
 //! Administrators: people who may control the cluster. They prove their identity with a certificate that the cluster issued.
 //!
-//! A certificate alone is not enough. Its key must also be in the replicated list, as a node's key must be in the list of nodes. So an
-//! administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
+//! A certificate alone is not enough. Its key must also be in the replicated list of administrators, just as a node's key must be in the
+//! list of nodes. As a result, an administrator can be revoked, and a thief who steals the CA's key cannot create an administrator.
 
 use super::ids::{AdminId, NodeId};
 use alloc::{string::String, vec::Vec};
@@ -16,7 +16,8 @@ pub struct Admins {
     /// Revoked keys, and revoked certificates that were never listed: newest last, at most `ADMINS_REVOKED_KEPT`.
     #[n(1)]
     pub revoked: Vec<AdminId>,
-    /// Until this time, certificates that are not in the list are accepted: the cluster issued them before it kept a list.
+    /// Until this time, certificates that are not in the list are accepted, because the cluster issued such certificates before it kept a
+    /// list.
     #[n(2)]
     pub unlisted_until_ms: u64,
 }
@@ -30,7 +31,7 @@ pub struct AdminRecord {
     /// Raw ed25519 key. It stays the same when the certificate is renewed.
     #[n(1)]
     pub key: PublicKey,
-    /// The client that asked for the first certificate, as text for people.
+    /// The client that asked for the first certificate, as text for display.
     #[n(2)]
     pub issued_by: String,
     #[n(3)]
@@ -54,13 +55,13 @@ pub struct PublicKey(#[cbor(n(0), with = "minicbor::bytes")] pub Vec<u8>);
 /// The client that asks for an administrator's certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Issuer {
-    /// The owner of this node, over its control.sock.
+    /// The owner of this node, connected through its control.sock.
     #[n(0)]
     Socket(#[n(0)] NodeId),
-    /// An administrator, by its key: for itself (a renewal) or for another person.
+    /// An administrator, identified by their key, who asks either for a renewal or on behalf of another person.
     #[n(1)]
     Admin(#[n(0)] PublicKey),
-    /// A manager with its own certificate.
+    /// A manager, identified by its own node certificate.
     #[n(2)]
     Node(#[n(0)] NodeId),
 }
@@ -81,12 +82,13 @@ pub struct AdminAccess {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NotAdmitted {
     Revoked,
-    /// The certificate is not in this node's copy of the list. The copy may also be older than the certificate.
+    /// The certificate is not in this node's copy of the list. The certificate may still be valid, if it was issued after the copy was last
+    /// updated.
     Unlisted,
 }
 
 impl AdminAccess {
-    /// Checks a certificate by its key, the id of that key, and the id that the certificate contains.
+    /// Checks a certificate, given its `key`. `ids` holds the id of that key and the id written in the certificate.
     ///
     /// # Errors
     /// The certificate does not admit an administrator.

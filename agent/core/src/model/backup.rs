@@ -1,7 +1,8 @@
-//! What cluster.js says about a project's volumes and their copies. By default, each volume is copied to another node every night.
+//! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
     disk::DISK_GIB_MAX,
+    ids::ClusterId,
     limits::{
         COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
         RESTORE_AFTER_MS_MIN, VOLUME_BYTES_MAX, VOLUME_BYTES_MIN, VOLUMES_MAX,
@@ -13,7 +14,7 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The name of the cluster's own backup in its folder of the bucket.
+/// The file name of the cluster's own backup, within the cluster's folder in the bucket.
 pub const FILE: &str = "cluster.age";
 pub const DAY_MS: u64 = 24 * 3_600_000;
 /// The texts in a `Bucket` must be short, because the record of each repository in the bucket repeats them.
@@ -28,13 +29,13 @@ pub struct Backups {
     /// Where the copies go; `None`: to another node.
     #[n(1)]
     pub bucket: Option<Bucket>,
-    /// Bytes that one copy may transfer in a second; `None`: `limits::COPY_RATE`.
+    /// The maximum transfer rate of one copy, in bytes per second; `None`: `limits::COPY_RATE`.
     #[n(2)]
     pub rate: Option<u64>,
-    /// How long copies are kept at least; `None`: `limits::COPIES_KEPT_MS`.
+    /// The minimum time for which copies are kept; `None`: `limits::COPIES_KEPT_MS`.
     #[n(7)]
     pub keep_ms: Option<u64>,
-    /// The most bytes that volumes may take, by their names.
+    /// The size limit of each volume in bytes, by the volume's name.
     #[n(11)]
     #[cbor(default)]
     pub sizes: BTreeMap<String, u64>,
@@ -47,28 +48,28 @@ pub struct Backups {
 /// How one volume is copied.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Backup {
-    /// The time between two copies. `None`: the volume is copied only when a person asks.
+    /// The time between two copies. `None`: the volume is copied only when a user asks.
     #[n(0)]
     pub every_ms: Option<u64>,
     /// A command that runs in the volume's service before each copy; empty: none.
     #[n(1)]
     pub before: Vec<String>,
-    /// How long a copy may pause the services; 0: it does not pause them.
+    /// How long a copy may pause the services; 0: the services are not paused.
     #[n(2)]
     pub pause_ms: u64,
     /// Patterns of files that copies leave out.
     #[n(3)]
     pub skip: Vec<String>,
-    /// If the volume's node is silent for this long, the newest copy takes the volume's place. `None`: a person decides.
+    /// If the volume's node is silent for this long, the volume is restored from its newest copy. `None`: only a user can start a restore.
     #[n(8)]
     pub restore_after_ms: Option<u64>,
 }
 
-/// For volumes that cluster.js does not name.
+/// The default options, used for volumes that have no options in cluster.js.
 pub static NIGHTLY: Backup =
     Backup { every_ms: Some(DAY_MS), before: Vec::new(), pause_ms: COPY_PAUSE_MS, skip: Vec::new(), restore_after_ms: None };
 
-/// A folder in S3, or in a storage with the same API.
+/// A folder in S3, or in an S3-compatible store.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Bucket {
     /// `BUCKET` or `BUCKET/FOLDER`.
@@ -79,7 +80,7 @@ pub struct Bucket {
     pub endpoint: String,
     #[n(2)]
     pub region: String,
-    /// The name of the project's secret whose value is `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+    /// The name of the project secret that holds `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
     #[n(3)]
     pub key: String,
 }
@@ -144,6 +145,11 @@ impl Backups {
 }
 
 impl Bucket {
+    /// The folder of one cluster in this bucket. Several clusters may share a bucket.
+    pub fn folder_of(&self, cluster: ClusterId) -> Bucket {
+        Bucket { path: format!("{}/{cluster}", self.path), ..self.clone() }
+    }
+
     /// Allows only characters that need no escaping in a URL.
     fn check(&self) -> Result<(), String> {
         let is_plain = |text: &str, signs: &str| {

@@ -1,5 +1,5 @@
 //! Certificates for the public names of services. The cluster orders them from a certificate authority by ACME (RFC 8555) and renews them,
-//! unless a person has set one as a secret.
+//! unless the user supplies a certificate as a secret.
 //!
 //! Only the leader orders certificates. Each step is a command in the log, so a new leader can continue an order that an earlier leader
 //! began. The state contains private keys in encrypted form only (`logic/seal.rs`).
@@ -18,13 +18,14 @@ pub struct CertificateAuthority {
     /// The URL of its directory (RFC 8555, 7.1.1).
     #[n(0)]
     pub url: String,
-    /// The certificate, as PEM, that vouches for the authority's own server. `None`: the server has a certificate that browsers trust.
+    /// The certificate, as PEM, that is used to verify the authority's own server. `None`: the server has a certificate that browsers
+    /// trust.
     #[n(1)]
     pub root: Option<String>,
 }
 
-/// Authorities that people need not write as a URL. Browsers do not trust the certificates of `staging`, which has higher limits and is for
-/// trials.
+/// Authorities that users can select by name instead of by URL. Browsers do not trust the certificates of `staging`, which has higher
+/// limits and is meant for tests.
 const NAMED: [(&str, &str); 2] = [
     ("letsencrypt", "https://acme-v02.api.letsencrypt.org/directory"),
     ("staging", "https://acme-staging-v02.api.letsencrypt.org/directory"),
@@ -42,7 +43,7 @@ impl CertificateAuthority {
     }
 
     /// # Errors
-    /// What is wrong with it, as text for people.
+    /// The URL or the root certificate is invalid. The error is a message for the user.
     pub fn check(&self) -> Result<(), String> {
         let is_plain = |c: char| c.is_ascii_graphic() && !"\"<>\\".contains(c);
         if !self.url.starts_with("https://") || self.url.len() > AUTHORITY_URL_BYTES_MAX || !self.url.chars().all(is_plain) {
@@ -56,7 +57,7 @@ impl CertificateAuthority {
         Ok(())
     }
 
-    /// As people write it in cluster.js.
+    /// Returns the authority's name or URL, as users write it in cluster.js.
     pub fn name(&self) -> &str {
         NAMED.iter().find(|(_, url)| *url == self.url).map_or(&self.url, |(name, _)| name)
     }
@@ -73,10 +74,10 @@ pub struct Certificates {
     pub by_name: BTreeMap<String, CertificateRecord>,
 }
 
-/// The key by which authorities know this cluster. It is the same for all authorities.
+/// The key that identifies this cluster to certificate authorities. It is the same for all authorities.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AcmeAccount {
-    /// Each node answers challenges with it. It is not secret.
+    /// The thumbprint of the public key. Each node needs it to answer ACME challenges. It is not secret.
     #[n(0)]
     pub thumbprint: String,
     /// The private key, encrypted.
@@ -91,7 +92,7 @@ pub struct CertificateRecord {
     pub issued: Option<IssuedCertificate>,
     #[n(1)]
     pub order: Option<CertificateOrder>,
-    /// Why there is no certificate yet, or why it is not renewed.
+    /// Why there is no certificate yet, or why the certificate has not been renewed.
     #[n(2)]
     pub problem: Option<CertificateProblem>,
     /// The most recent orders for which an authority may have issued a certificate. Oldest first.
@@ -127,19 +128,19 @@ pub struct CertificateOrder {
     /// The order's own URL.
     #[n(1)]
     pub url: String,
-    /// The private key of the certificate as PEM, encrypted.
+    /// The certificate's private key as PEM, encrypted.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub key: Vec<u8>,
     #[n(3)]
     pub since_ms: u64,
-    /// The authority may have issued the certificate.
+    /// True once the cluster has decided to finalize the order. From then on, the authority may have issued the certificate.
     #[n(4)]
     pub is_finalized: bool,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CertificateProblem {
-    /// Text for people.
+    /// A message for the user.
     #[n(0)]
     pub why: String,
     /// How many orders failed since the last certificate.
@@ -153,7 +154,7 @@ pub struct CertificateProblem {
     pub source: Option<String>,
 }
 
-/// The authority was asked to issue a certificate.
+/// Records that an authority was asked to issue a certificate.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Finalized {
     /// The URL of the authority.
@@ -166,7 +167,7 @@ pub struct Finalized {
 /// A step towards a certificate, in the log. Only the leader's plan makes these.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum CertificateChange {
-    /// The key by which authorities will know this cluster. Refused if the cluster already has an account.
+    /// Sets the key that identifies this cluster to authorities. Refused if the cluster already has an account.
     #[n(0)]
     Account(#[n(0)] AcmeAccount),
     /// An order has begun. Refused if the name has another order in progress, or if it is too early for a new order.
@@ -216,7 +217,7 @@ pub enum CertificateChange {
         name: String,
         #[n(1)]
         why: String,
-        /// The order is over, and the next one must wait this long. `None`: the order goes on, or none has begun.
+        /// If set, the order has ended, and the next one must wait this long. `None`: the order continues, or none has begun.
         #[n(2)]
         wait_ms: Option<u64>,
     },
@@ -259,21 +260,21 @@ pub enum CertificateChange {
 /// Work for the driver that talks to the authority. `Input::Certified` answers it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CertificateCall {
-    /// Make the key of the account. This needs no authority.
+    /// Generate the account's key. This does not contact the authority.
     MakeAccount,
-    /// Find out whether the name leads to this cluster. If it does, begin an order.
+    /// Check whether the name points to this cluster. If it does, begin an order.
     Order {
         name: String,
         authority: CertificateAuthority,
         account: SecretValue,
         thumbprint: String,
-        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, machines cannot reach their
-        /// own public address, although the authority can.
+        /// Order the certificate even if this node cannot connect to the name's addresses. In some networks, a machine cannot reach its own
+        /// public address, although the authority can reach it.
         even_if_silent: bool,
-        /// See `Continue`. If this is set, it does not matter where the name leads.
+        /// See `Continue::dns`. If this is set, the name does not have to point to this cluster.
         dns: Option<DnsAccess>,
     },
-    /// Do the next step of this order that is possible now.
+    /// Advance this order by the next step that is currently possible.
     Continue {
         name: String,
         authority: CertificateAuthority,
@@ -285,7 +286,7 @@ pub enum CertificateCall {
         /// with `*`. `None`: prove it by answering a request at the name's address.
         dns: Option<DnsAccess>,
     },
-    /// Read the certificate for this name from the value of a secret. This needs no authority.
+    /// Read the certificate for this name from the value of a secret. This does not contact the authority.
     Read { name: String, source: String, value: SecretValue },
 }
 
@@ -310,16 +311,16 @@ pub enum Certified {
         from_ms: u64,
         until_ms: u64,
     },
-    /// The authority has not finished its part. `wait_ms`: when it wants to be asked again.
+    /// The authority has not finished its part. `wait_ms`: the delay it requests before the next attempt.
     Pending {
         wait_ms: Option<u64>,
     },
-    /// No order has begun or ended. A later attempt may succeed.
+    /// The step could not be completed, and no order was changed. A later attempt may succeed.
     NotNow {
         why: String,
         wait_ms: Option<u64>,
     },
-    /// The secret has a certificate for the name, and its key.
+    /// The secret contains a certificate for the name, and the matching private key.
     Brought {
         source: String,
         chain: String,
@@ -332,21 +333,22 @@ pub enum Certified {
         source: String,
         why: String,
     },
-    /// The authority has refused, and the order is over if there was one. `wait_ms`: when it wants to be asked again.
+    /// The authority has refused the request. Any order in progress has ended. `wait_ms`: the delay that the authority requests before the
+    /// next attempt.
     Refused {
         why: String,
         wait_ms: Option<u64>,
     },
 }
 
-/// The certificate of a public name, for people.
+/// The certificate of a public name, as the status shows it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateView {
     pub name: String,
     pub state: CertificateState,
     /// When the present certificate expires.
     pub until_ms: Option<u64>,
-    /// Why there is no certificate, or why it is not renewed.
+    /// Why there is no certificate, or why the certificate has not been renewed.
     pub problem: Option<String>,
 }
 
@@ -354,7 +356,7 @@ pub struct CertificateView {
 pub enum CertificateState {
     Valid,
     Expired,
-    /// The first certificate is ordered.
+    /// The first certificate has been ordered but not issued yet.
     Ordered,
     /// There is no certificate, and no order is in progress.
     Missing,

@@ -1,8 +1,8 @@
 //! The commands in the log. Only `logic/state/apply.rs` applies them.
 //!
-//! A kind is a generation of commands. Everything that one release adds, whether a new command or a new field of an old one, has the same
-//! new kind and raises `KINDS_KNOWN`. A command may enter the log only once the replicated limit (`State::kinds_allowed`) permits its kind.
-//! `tests/commands` records the bytes and the kind of every command.
+//! A kind is a generation of commands. Everything that one release adds, whether a new command or a new field of an old one, gets the same
+//! new kind, and that release raises `KINDS_KNOWN`. A command may enter the log only once the replicated limit (`State::kinds_allowed`)
+//! permits its kind. `tests/commands` records the bytes and the kind of every command.
 
 use super::{
     admin::{Issuer, PublicKey},
@@ -54,7 +54,7 @@ pub struct Proposal {
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Command {
     // Number 0 is not used: no command creates a cluster, because its first state is its first snapshot (`State::genesis`).
-    // ---- what people ask for
+    // ---- what users ask for
     #[n(1)]
     Scale(#[n(0)] u32),
     #[n(2)]
@@ -89,7 +89,7 @@ pub enum Command {
     },
     #[n(6)]
     TokenRevoke(#[n(0)] String),
-    /// A person or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
+    /// An administrator or the plan removes a node. From this entry on, the node is revoked. If it has an instance, the instance will be
     /// terminated.
     #[n(7)]
     NodeRemove(#[n(0)] NodeId),
@@ -101,7 +101,7 @@ pub enum Command {
         #[n(1)]
         desired: InstanceDesired,
     },
-    /// From this entry on, no instance is launched or repaired any more, and all instances must end.
+    /// From this entry on, no instance is launched or repaired, and all instances must be terminated.
     #[n(9)]
     Destroy,
     // ---- what nodes cause
@@ -112,7 +112,7 @@ pub enum Command {
         #[n(1)]
         node: Box<Joiner>,
     },
-    /// A node's report about itself changed (address, size, build).
+    /// A node has reported a new address, size or build.
     #[n(11)]
     NodeUpdate {
         #[n(0)]
@@ -142,7 +142,7 @@ pub enum Command {
     /// The node has left the Raft group and deleted its Raft data (or the node is gone).
     #[n(22)]
     MemberClear(#[n(0)] NodeId),
-    /// Launches one instance. `apply` refuses it above the launch limits. The operation id contains this entry's index.
+    /// Launches one instance. `apply` refuses it if it would exceed the launch limits. The operation id contains this entry's index.
     #[n(23)]
     Launch {
         #[n(0)]
@@ -169,13 +169,14 @@ pub enum Command {
     #[n(25)]
     Leading(#[n(0)] NodeId),
     // ---- scripts and services (kind 2)
-    /// A new version of the script's modules, which is in force from here on.
+    /// A new version of the script's modules, which is active from this entry on.
     #[n(30)]
     ModulesPut(#[n(0)] BTreeMap<String, String>),
-    /// Returns to the version before the one in force.
+    /// Rolls the modules back to the version before the active one.
     #[n(31)]
     ModulesRollback,
-    /// What `configure` of this module version declared (fenced). If it equals the last declaration, nothing changes.
+    /// What the script's `configure` hook declared in this version of the modules (fenced, see `Proposal::fence`). If it equals the last
+    /// declaration, nothing changes.
     #[n(32)]
     Declare {
         #[n(0)]
@@ -189,7 +190,7 @@ pub enum Command {
     /// `leader()` completed in this term.
     #[n(34)]
     ScriptLed(#[n(0)] u64),
-    /// Creates or changes one service, for a script's hook (fenced) or a person.
+    /// Creates or changes one service, on behalf of a script's hook (fenced) or a user.
     #[n(35)]
     ServiceSet {
         #[n(0)]
@@ -210,7 +211,7 @@ pub enum Command {
     ServiceRollback(#[n(0)] String),
     #[n(39)]
     ServiceRemove(#[n(0)] String),
-    /// A person drains a node (true), or lets it take tasks again (false).
+    /// An administrator drains a node (true), or lets it take tasks again (false).
     #[n(40)]
     NodeDrain {
         #[n(0)]
@@ -251,8 +252,8 @@ pub enum Command {
         roll: Rollout,
     },
     // ---- membership by hand (kind 3)
-    /// A person promotes or demotes this node. The plan swaps this node with another one, as soon as another node can give up its seat or
-    /// take the seat over.
+    /// An administrator promotes or demotes this node. The plan carries this out as soon as it finds another node that can swap roles with
+    /// this one.
     #[n(46)]
     NodePrefer {
         #[n(0)]
@@ -265,12 +266,12 @@ pub enum Command {
     MinNodes {
         #[n(0)]
         below: bool,
-        /// Number of live nodes, for people.
+        /// Number of live nodes, for the text of the event.
         #[n(1)]
         live: u32,
     },
     // ---- replacing the CA (kind 5)
-    /// This CA (certificate, DER) will replace the one in force. Every member of the group already has its key.
+    /// This CA (certificate, DER) will replace the active CA. Every member of the group already has its key.
     #[n(48)]
     CaIntroduce(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
     /// Ends this stage of the replacement. Refused while a node is not ready for the next stage, unless `force` is set.
@@ -290,14 +291,14 @@ pub enum Command {
         certificate_status: CertificateStatus,
     },
     // ---- upgrades (kind 6)
-    /// Raises the limit for kinds: from here on, no older build can read the log.
+    /// Raises the ceiling (the newest kind that the log may hold). From this entry on, no older build can read the log.
     #[n(51)]
     KindsAllow(#[n(0)] u32),
     /// Changes nothing. Each member records the digest of its state at this entry, so that members can be compared.
     #[n(52)]
     StateCheck,
-    /// The plan ends a machine. Refused if the reason is no longer true: before the entry was applied, a person may have asked for more
-    /// nodes, or the node may have returned.
+    /// The plan terminates a machine. Refused if the reason no longer holds, for example because a user has asked for more nodes, or the
+    /// node has returned, since the command was proposed.
     #[n(55)]
     InstanceEnd {
         #[n(0)]
@@ -309,15 +310,15 @@ pub enum Command {
     /// Sets the cluster's time back to this earlier time, on which most voters' clocks agree.
     #[n(60)]
     ClockSetBack(#[n(0)] u64),
-    /// Forgets clients whose newest answer is at this log index or before, to make room for others. No client repeats requests that are so
-    /// old.
+    /// Makes room for new clients by forgetting the clients whose newest answer is at or before this log index. No client retries a request
+    /// that old.
     #[n(61)]
     ClientsForget(#[n(0)] u64),
     // ---- volumes (kind 7)
     #[n(90)]
     Volume(#[n(0)] VolumeChange),
     // ---- pushed images (kind 7)
-    /// From now on, this name stands for this image, which all managers have.
+    /// From now on, `name` refers to the image with this digest. All managers already have the image.
     #[n(95)]
     ImageSet {
         /// As `image::full_name` returns it.
@@ -331,7 +332,7 @@ pub enum Command {
     /// Removes a pushed image by its full name.
     #[n(96)]
     ImageRemove(#[n(0)] String),
-    /// A person updates the image of one service. Refused if the service uses an image with another name by now.
+    /// A user updates the image of one service. Refused if the service has since switched to an image with another name.
     #[n(97)]
     ServiceImage {
         #[n(0)]
@@ -340,7 +341,7 @@ pub enum Command {
         image: Image,
     },
     // ---- schedules (kind 7)
-    /// The plan starts the run of a service that is due, or skips it, and sets the time of the next run. Refused if `due_ms` is no longer
+    /// The plan starts or skips a scheduled run that is due, and sets the time of the next run. Refused if `due_ms` is no longer
     /// the stored next time, so that no run starts twice.
     #[n(98)]
     ServiceDue {
@@ -357,7 +358,7 @@ pub enum Command {
     },
     #[n(100)]
     Certificate(#[n(0)] CertificateChange),
-    /// The cluster begins to set the DNS records of this public name, or has removed them (kind 7).
+    /// Records that the cluster now manages the DNS records of this public name (`is_set`), or that it has removed them (kind 7).
     #[n(101)]
     DnsName {
         #[n(0)]
@@ -365,7 +366,7 @@ pub enum Command {
         #[n(1)]
         is_set: bool,
     },
-    /// A node's configuration has changed the node's name or labels (kind 7).
+    /// The name or the labels in a node's configuration have changed (kind 7).
     #[n(110)]
     NodeDescribe {
         #[n(0)]
@@ -375,11 +376,10 @@ pub enum Command {
         #[n(2)]
         labels: BTreeMap<String, String>,
     },
-    /// The leader has posted a notice: these are now the problems that were posted and have not ended (kind 7).
+    /// The leader has posted a notice. The value is the new list of the problems that were posted and have not ended (kind 7).
     #[n(111)]
     Noticed(#[n(0)] Posted),
-    /// Creates a service with one task that has the environment of the named service. `disco run` then runs a program in that task (kind
-    /// 7).
+    /// Creates a single-task service with the same environment as the named service. `disco run` then runs a program in that task (kind 7).
     #[n(99)]
     ServiceRun(#[n(0)] String),
     // ---- several projects on one cluster (kind 6)
@@ -391,7 +391,7 @@ pub enum Command {
         change: ProjectChange,
     },
     // ---- administrators (kind 6)
-    /// A certificate for this key will be signed. The first such command adds the key to the list, later ones record a renewed certificate.
+    /// A certificate for this key will be signed. The first such command adds the key to the list; later ones record a renewed certificate.
     #[n(70)]
     AdminIssue {
         /// The name of a new administrator; if empty, the name comes from the key.
@@ -402,7 +402,7 @@ pub enum Command {
         #[n(2)]
         by: Issuer,
     },
-    /// Revokes an administrator in the list, by name, or a certificate that was never in the list, by its id.
+    /// Revokes either a listed administrator (by name) or a certificate that was never listed (by id).
     #[n(71)]
     AdminRevoke {
         #[n(0)]
@@ -414,8 +414,8 @@ pub enum Command {
 }
 
 impl Command {
-    /// The command's topic, which decides who may request the command. There is no catch-all: a new command does not compile before its
-    /// author has chosen a topic here.
+    /// The command's topic, which decides who may request the command. The `match` has no catch-all arm, so the code fails to compile until
+    /// a new command gets a topic here.
     pub fn topic(&self) -> Topic {
         use self::Command::*;
         match self {
@@ -442,7 +442,7 @@ impl Command {
         }
     }
 
-    /// Whether the command adds user data to the state, from people or scripts.
+    /// Whether the command adds data from users or scripts to the state.
     pub fn adds(&self) -> bool {
         use self::Command::*;
         match self {

@@ -1,4 +1,4 @@
-//! Tasks that run in a container: what a service declares, and what its image says.
+//! Tasks that run in a container: what a service declares, and what the configuration of its image contains.
 
 use super::{
     digest::Digest,
@@ -15,8 +15,8 @@ use alloc::{
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// The suffix in the name of an image that carries files from beside cluster.js. Without it, the folder `./web` could have the same name as
-/// the image that `build: "./web"` makes.
+/// The name suffix for images that hold a file or folder uploaded with cluster.js. Without it, the image of the folder `./web` could have
+/// the same name as the image made by `build: "./web"`.
 pub(super) const FILES_SUFFIX: &str = ":files";
 
 /// The part of a service's declaration that only containers have. `command`, `cwd`, `user` and `env` of [`super::service::ServiceSpec`]
@@ -30,7 +30,7 @@ pub struct ContainerSpec {
     pub entrypoint: Option<Vec<String>>,
     #[n(2)]
     pub mounts: Vec<Mount>,
-    /// Folders inside the container that are empty at each start and lie in memory.
+    /// Folders inside the container that are empty at each start and are kept in memory.
     #[n(3)]
     pub tmpfs: Vec<String>,
     /// Size of /dev/shm in bytes; `None`: 64 MiB, as Docker does.
@@ -41,10 +41,10 @@ pub struct ContainerSpec {
     pub read_only: bool,
     #[n(6)]
     pub hostname: Option<String>,
-    /// Whether a small first process reaps processes without a parent and forwards signals.
+    /// Whether a small first process reaps orphaned processes and forwards signals.
     #[n(7)]
     pub init: bool,
-    /// Whether the task uses the node's network and not a network namespace of its own.
+    /// Whether the task uses the node's network instead of a network namespace of its own.
     #[n(8)]
     pub host_network: bool,
     /// Whether the task sees the node's processes.
@@ -55,7 +55,7 @@ pub struct ContainerSpec {
     pub capabilities_added: Vec<String>,
     #[n(11)]
     pub capabilities_dropped: Vec<String>,
-    /// All capabilities and devices, and no filter for system calls.
+    /// Gives the container all capabilities and devices, and disables the system call filter.
     #[n(12)]
     pub privileged: bool,
     /// Devices of the node, like `/dev/ttyUSB0`.
@@ -67,15 +67,15 @@ pub struct ContainerSpec {
     /// Maximum number of processes and threads.
     #[n(15)]
     pub pids_max: Option<u32>,
-    /// Maximum number of open files of a process.
+    /// Maximum number of open files per process.
     #[n(16)]
     pub files_max: Option<u64>,
     /// Files that the container finds at these absolute paths. They are kept in memory, never on the node's disk, because they may be
     /// secrets.
     #[n(17)]
     pub files: BTreeMap<String, Content>,
-    /// The length of the task's lease, which is the shortest `on_loss.restore` of the container's volumes; see [`super::lease`]. It is part
-    /// of the spec, so the state knows it for each task.
+    /// The duration of the task's lease, which is the shortest `on_loss.restore` among the container's volumes; see [`super::lease`]. It is
+    /// part of the spec, so the state knows it for each task.
     #[n(22)]
     pub lease_ms: Option<u64>,
 }
@@ -90,7 +90,7 @@ pub enum Content {
     Secret(#[n(0)] String),
 }
 
-/// As cluster.js declares it: a secret is shown by its name, without its value.
+/// Formats the value as written in cluster.js: a secret is shown by its name, without its value.
 impl fmt::Display for Content {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -125,9 +125,9 @@ impl ContainerSpec {
         }
     }
 
-    /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // No `..`: a new field must be added here before this compiles.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let ContainerSpec {
             image,
             entrypoint,
@@ -174,12 +174,12 @@ impl ContainerSpec {
         options
     }
 
-    /// The volumes, as the mounts name them.
+    /// The names of the mounted volumes.
     pub fn volumes(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| mount.source.volume())
     }
 
-    /// The paths beside cluster.js whose content is unknown.
+    /// The mounted paths beside cluster.js for which `disco` has not supplied the content yet.
     pub fn missing_files(&self) -> impl Iterator<Item = &str> {
         self.mounts.iter().filter_map(|mount| match &mount.source {
             MountSource::Local(LocalFiles { path, packed: None, volume: None }) => Some(path.as_str()),
@@ -187,7 +187,7 @@ impl ContainerSpec {
         })
     }
 
-    /// The images with files from beside cluster.js.
+    /// The images that hold files uploaded with cluster.js.
     pub fn file_images(&self) -> impl Iterator<Item = Image> {
         self.mounts.iter().filter_map(|mount| if let MountSource::Local(files) = &mount.source { files.image() } else { None })
     }
@@ -203,15 +203,15 @@ pub struct Image {
     /// As it was declared: `postgres:16`.
     #[n(0)]
     pub name: String,
-    /// The digest of the manifest that the name stood for when the service was declared or got a newer image. So all nodes run the same
-    /// image. `None` only while the declaration is read.
+    /// The manifest digest that the name resolved to when the service was declared or its image was updated. Pinning it ensures that all
+    /// nodes run the same image. `None` only while the declaration is being read.
     #[n(1)]
     pub digest: Option<Digest>,
 }
 
 impl Image {
-    /// The host of its registry, with a port if there is one. Like Docker, takes the first part of the name for a host only if it has a dot
-    /// or a port, or is `localhost`; otherwise the image is from Docker Hub.
+    /// The host of its registry, with a port if there is one. As in Docker, the first part of the name is a host only if it has a dot or a
+    /// port, or is `localhost`. Otherwise the image is from Docker Hub.
     pub fn registry(&self) -> &str {
         match self.name.split_once('/') {
             Some((host, _)) if host.contains(['.', ':']) || host == "localhost" => host,
@@ -220,7 +220,7 @@ impl Image {
     }
 }
 
-/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which tells two images of one name apart.
+/// `nginx:1 (4f0d2f8a91c3)`: the digits are the beginning of the digest, which distinguishes images with the same name.
 impl fmt::Display for Image {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.name)?;
@@ -259,13 +259,13 @@ pub enum MountSource {
 /// A file or folder beside cluster.js, as a container gets it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LocalFiles {
-    /// As declared: `./site`; in the cluster with the project: `blog/./site`.
+    /// The path as declared, like `./site`. In the state, the path begins with the project's name, like `blog/./site`.
     #[n(0)]
     pub path: String,
-    /// Its content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
+    /// The packed content. `None`: the folder is empty, its volume exists already, or `FileList` does not have the path yet.
     #[n(1)]
     pub packed: Option<Packed>,
-    /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume begins with the content `packed`.
+    /// Set if a container writes to the folder: the volume that takes the folder's place. A new volume is initialized from `packed`.
     #[n(2)]
     pub volume: Option<String>,
 }
@@ -289,7 +289,7 @@ impl LocalFiles {
         LocalFiles { path, packed: None, volume: None }
     }
 
-    /// The image that brings the content to a node.
+    /// The image in which the content is delivered to nodes.
     pub fn image(&self) -> Option<Image> {
         self.packed.map(|packed| Image { name: image_name(&self.path), digest: Some(packed.image) })
     }
@@ -310,7 +310,7 @@ impl MountSource {
         }
     }
 
-    /// As cluster.js names it.
+    /// Returns the source as it is written in cluster.js.
     pub fn as_declared(&self) -> &str {
         match self {
             MountSource::Volume(source) | MountSource::Node(source) => source,
@@ -319,8 +319,8 @@ impl MountSource {
     }
 }
 
-/// As cluster.js declares it: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the first digits of
-/// its digest follow, so that `disco plan` shows when their content changes: `./site:/site:ro (4f0d2f8a91c3)`.
+/// Formats the mount as written in cluster.js: `data:/var/lib/data:ro`. If the source is beside cluster.js and has not become a volume, the
+/// first digits of its digest follow, so that `disco plan` shows when its content changes: `./site:/site:ro (4f0d2f8a91c3)`.
 impl fmt::Display for Mount {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}{}", self.source.as_declared(), self.path, if self.read_only { ":ro" } else { "" })?;
@@ -352,7 +352,7 @@ pub struct ImageConfig {
     /// Like `SIGTERM`; empty: not given.
     #[n(6)]
     pub stop_signal: String,
-    /// Paths for which the image wants volumes.
+    /// Paths that the image declares as volumes.
     #[n(7)]
     pub volumes: Vec<String>,
     #[n(8)]

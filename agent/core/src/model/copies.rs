@@ -1,4 +1,4 @@
-//! Copies of volumes. A node or a bucket keeps its copies of a volume in a folder, which is a `restic` repository.
+//! Copies of volumes. On a node or in a bucket, the copies of one volume are stored in a folder that is a `restic` repository.
 
 use super::{
     backup::{Backup, Bucket},
@@ -19,13 +19,13 @@ pub struct Repository {
     pub volume: u64,
     #[n(1)]
     pub keeper: Keeper,
-    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository begins.
+    /// The volume's full name. The password is derived from this name, so the password stays the same when a new repository is created.
     #[n(10)]
     pub name: String,
     /// How many copies of the volume have failed since the last good one.
     #[n(11)]
     pub failures: u32,
-    /// The last copy has failed because the keeper has too little room.
+    /// True if the last copy failed because the keeper has too little free space.
     #[n(12)]
     pub is_full: bool,
     /// The volumes of linked services are copied as a group, one after the other. This holds the number of the group's first volume, and
@@ -35,7 +35,7 @@ pub struct Repository {
     /// The newest copy; `None`: the first one is not ready yet.
     #[n(2)]
     pub newest: Option<CopyRecord>,
-    /// A person or the plan has asked for a copy, and that copy is not ready yet.
+    /// A user or the plan has asked for a copy, and that copy is not ready yet.
     #[n(3)]
     pub is_due: bool,
     /// Why the last operation on this repository failed; empty if it did not fail.
@@ -44,23 +44,24 @@ pub struct Repository {
     /// When an operation on this repository was last requested, completed or failed.
     #[n(5)]
     pub changed_ms: u64,
-    /// The plan, not a person, asked for the copy that is due. Size limits then apply if it is the first copy in this repository.
+    /// True if the pending copy was requested by the plan rather than by a user. If such a copy is the first in this repository, it is made
+    /// only if it stays within size limits.
     #[n(7)]
     pub is_planned: bool,
-    /// The time of the newest copy that was read back.
+    /// The time of the newest copy that was read back to verify it.
     #[n(8)]
     pub proved_ms: Option<u64>,
     /// When the first copy was asked for.
     #[n(9)]
     pub made_ms: u64,
-    /// The repository is not needed any more, and its node deletes it.
+    /// The repository is no longer needed, and its node will delete it.
     #[n(6)]
     pub is_over: bool,
-    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still run, so
-    /// this one only reads the repository, and never deletes its files.
+    /// Set if the repository came with a restored backup: the id of the cluster that created the repository. That cluster may still be
+    /// running, so this cluster only reads the repository, and never deletes its files.
     #[n(14)]
     pub origin: Option<ClusterId>,
-    /// Copies before the newest one, the oldest first. If there are too many, some are missing here.
+    /// The copies before the newest one, oldest first. If there are too many, not all of them are listed.
     #[n(18)]
     #[cbor(default)]
     pub earlier: Vec<EarlierCopy>,
@@ -89,7 +90,7 @@ impl EarlierCopy {
     }
 }
 
-/// Who has the files of a repository.
+/// Where the files of a repository are stored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Keeper {
     #[n(0)]
@@ -131,11 +132,11 @@ impl Repository {
     /// The repository's own folder in its bucket. Several clusters may share a bucket. `None`: it is on a node.
     pub fn folder(&self, cluster: ClusterId, number: u64) -> Option<Bucket> {
         let Keeper::Bucket(bucket) = &self.keeper else { return None };
-        let cluster = self.origin.unwrap_or(cluster);
-        Some(Bucket { path: format!("{}/{cluster}/{}.{number}", bucket.path, self.name), ..Bucket::clone(bucket) })
+        let folder = bucket.folder_of(self.origin.unwrap_or(cluster));
+        Some(Bucket { path: format!("{}/{}.{number}", folder.path, self.name), ..folder })
     }
 
-    /// The snapshot of the copy with this time, or of the newest copy. Its id may be shortened.
+    /// Returns the snapshot id of the copy that was made at `at_ms`, or by default of the newest copy. The id may be shortened.
     pub fn snapshot(&self, at_ms: Option<u64>) -> Option<String> {
         let newest = self.newest.as_ref().filter(|copy| at_ms.is_none_or(|at_ms| copy.at_ms == at_ms));
         let earlier = self.earlier.iter().rfind(|copy| Some(copy.at_ms) == at_ms).map(EarlierCopy::snapshot);
@@ -160,10 +161,10 @@ pub struct Move {
     /// In the order of their names.
     #[n(3)]
     pub parts: Vec<MovePart>,
-    /// How many parts have completed the step.
+    /// How many of `parts` have completed the current step.
     #[n(4)]
     pub done: u32,
-    /// How often the next part has failed in this step.
+    /// How many times this step has failed for the next part.
     #[n(5)]
     pub failures: u32,
 }
@@ -184,10 +185,10 @@ pub enum MoveStep {
     /// Most of the data is copied while the services run.
     #[n(0)]
     Early,
-    /// The services end, and then the rest is copied.
+    /// The services are stopped, and then the rest is copied.
     #[n(1)]
     Last,
-    /// The new volumes get the data of the last copies.
+    /// The new volumes are filled from the copies made in the step `Last`.
     #[n(2)]
     Fill,
 }
@@ -233,13 +234,13 @@ pub struct CopyRecord {
     /// The id of the snapshot, as `restic` shows it.
     #[n(0)]
     pub snapshot: String,
-    /// The copy has the data of this moment, in milliseconds since 1970.
+    /// The point in time that the copy captures, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
     /// The size of all files.
     #[n(2)]
     pub bytes: u64,
-    /// All data of the copy was read back from the other node, and it was right.
+    /// True if the whole copy was read back from the other node, and the data matched its digests.
     #[n(3)]
     pub is_proved: bool,
 }
@@ -255,12 +256,12 @@ pub struct CopySource {
     /// The number of the volume that the new volume replaces. 0: none.
     #[n(2)]
     pub replaces: u64,
-    /// If `on_loss` began the restore: the numbers of all new volumes of that restore, which get their names at the same time. Empty if a
-    /// person began the restore.
+    /// If `on_loss` began the restore: the numbers of all new volumes in that restore. These volumes get their names at the same time.
+    /// Empty if a user began the restore.
     #[n(7)]
     #[cbor(default)]
     pub together: Vec<u64>,
-    /// The volume has all data, and waits for the others in `together`.
+    /// True once the volume has received all its data. It then waits for the other volumes in `together`.
     #[n(8)]
     #[cbor(default)]
     pub is_filled: bool,
@@ -276,24 +277,24 @@ pub struct CopyOrder {
     /// The volume's full name.
     pub name: String,
     pub volume: u64,
-    /// The node with the volume, and its address.
+    /// The id and address of the node that holds the volume.
     pub holder: (NodeId, String),
-    /// The time of the copy that is made, in milliseconds since 1970.
+    /// The time stamp for the new copy, in milliseconds since 1970.
     pub at_ms: u64,
     /// Fill the volume from this snapshot. `None`: copy the volume into the repository.
     pub fill_from: Option<String>,
-    /// No person has asked for this copy.
+    /// True if this copy was requested by the plan rather than by a user.
     pub is_planned: bool,
-    /// Read the copy back when it is ready.
+    /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
     /// The volume has no copy yet in any repository.
     pub is_first: bool,
-    /// The most bytes that the volume may take.
+    /// The volume's size limit in bytes.
     pub size: Option<u64>,
     pub how: Backup,
     /// The task in which `how.before` runs; `None`: there is no such command, or no task runs.
     pub task: Option<String>,
-    /// Bytes in a second; `None`: no limit.
+    /// Bytes per second; `None`: no limit.
     pub rate: Option<u64>,
     /// If the work belongs to a move: [`MovePart::new`], and the step.
     pub step: Option<(u64, MoveStep)>,
@@ -306,13 +307,13 @@ pub enum CopyOutcome {
     Copied(#[n(0)] CopyRecord),
     #[n(1)]
     Filled,
-    /// The reason, as text for people.
+    /// The reason, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
-    /// Another process works on the volume, for example for an earlier leader. The leader tries again.
+    /// Another process is working on the volume, for example on behalf of an earlier leader. The leader tries again.
     #[n(3)]
     Busy,
-    /// Like `Failed`, but the reason is that the keeper has too little room.
+    /// Like `Failed`, but the reason is that the keeper has too little free space.
     #[n(4)]
     Full(#[n(0)] String),
 }

@@ -1,11 +1,12 @@
-//! DNS records of public names that the cluster sets itself (the option `dns`). Otherwise, people set them.
+//! The DNS records that the cluster itself sets for public names (the option `dns`). Without that option, the user sets the records by
+//! hand.
 
 use super::secret::SecretValue;
 use alloc::{string::String, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// The name of the first project's secret that holds the login for Route 53: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
+/// The name of the secret (in the first project) that holds the Route 53 login: `ACCESS_KEY_ID:SECRET_ACCESS_KEY`.
 pub const ROUTE53: &str = "route53";
 
 /// Who sets the records.
@@ -17,13 +18,13 @@ pub enum DnsProvider {
     /// The cluster, in Amazon's Route 53.
     #[n(1)]
     Route53,
-    /// The cluster, with the functions that cluster.js has for it.
+    /// The cluster, by calling the DNS functions defined in cluster.js.
     #[n(2)]
     Script,
 }
 
 impl DnsProvider {
-    /// For people.
+    /// Returns the name that is shown to users.
     pub fn as_str(self) -> &'static str {
         match self {
             DnsProvider::People => "you",
@@ -37,7 +38,7 @@ impl DnsProvider {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct DnsAccess {
     pub provider: DnsProvider,
-    /// See [`ROUTE53`]. `None`: the login is where Amazon's own tools look for it.
+    /// See [`ROUTE53`]. `None`: the driver looks for the login in the same places as Amazon's own tools.
     pub login: Option<SecretValue>,
     /// A text by which the cluster recognizes its own records.
     pub mark: String,
@@ -48,6 +49,6 @@ pub struct DnsAccess {
 pub struct DnsCall {
     pub access: DnsAccess,
     pub name: String,
-    /// Empty: the cluster's records are removed.
+    /// If this is empty, the driver removes the records that the cluster has set for the name.
     pub addresses: Vec<IpAddr>,
 }

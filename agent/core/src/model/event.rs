@@ -1,4 +1,4 @@
-//! Events for people and scripts. Their names are those of `disco.d.ts` (`EventName`).
+//! Events for users and scripts. Their names are those of `disco.d.ts` (`EventName`).
 
 use super::project::Project;
 use alloc::string::String;
@@ -28,7 +28,7 @@ impl Event {
     }
 }
 
-/// Does the same as `Event::project`, from an event's name and subject.
+/// Like `Event::project`, but takes only the event's name and subject.
 pub fn project_of(name: &str, subject: &str) -> Option<Project> {
     match name.split('.').next() {
         Some("service" | "task") => Some(Project::of(subject)),

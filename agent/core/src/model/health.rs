@@ -14,26 +14,26 @@ use minicbor::{Decode, Encode};
 pub const EVERY_MS: u64 = 30_000;
 pub const TIMEOUT_MS: u64 = 30_000;
 pub const FAILURES: u32 = 3;
-/// The default of `Health::grace_ms`, which Docker does not have. It must be long, because a database that is killed while it creates its
-/// files may never start again.
+/// The default for `Health::grace_ms`. Docker has no such setting. The grace period must be long, because a database that is killed while
+/// it creates its files may never start again.
 pub const GRACE_MS: u64 = 300_000;
 
-/// A health check as a service or an image declares it. A field that is `None` has the image's value, or else the default.
+/// A health check as a service or an image declares it. A field that is `None` falls back to the image's value, and then to the default.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Health {
-    /// `None`: what the image says.
+    /// `None`: use the image's check.
     #[n(0)]
     pub check: Option<Check>,
-    /// The time from the end of a check to the next one. While the task starts, checks follow each other faster.
+    /// The time from the end of a check to the next one. While the task is starting, checks run more often.
     #[n(1)]
     pub every_ms: Option<u64>,
-    /// A check that takes longer has failed.
+    /// A check that takes longer than this counts as failed.
     #[n(2)]
     pub timeout_ms: Option<u64>,
     /// The task is unhealthy after this many failures in a row.
     #[n(3)]
     pub failures: Option<u32>,
-    /// The task is also unhealthy if no check has passed this long after its start.
+    /// The task is also unhealthy if it does not pass a check within this time after starting.
     #[n(4)]
     pub grace_ms: Option<u64>,
 }
@@ -43,7 +43,7 @@ pub enum Check {
     /// The task is not checked, even if its image has a check.
     #[n(0)]
     Off,
-    /// Program and arguments, without a shell. The task is healthy if the program ends with 0.
+    /// Program and arguments, without a shell. The task is healthy if the program exits with code 0.
     #[n(1)]
     Command(#[n(0)] Vec<String>),
     /// A GET request. The task is healthy if it answers with a status from 200 to 399.
@@ -63,7 +63,7 @@ pub struct HttpCheck {
     pub path: String,
 }
 
-/// A check with all its values.
+/// A health check in which every unset value is filled in from the image or the defaults.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct HealthPlan {
     pub check: Check,
@@ -72,7 +72,7 @@ pub struct HealthPlan {
     pub limits: HealthLimits,
 }
 
-/// When a checked task is unhealthy. See [`Health`].
+/// The limits beyond which a task is unhealthy. See [`Health`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct HealthLimits {
     #[n(0)]
@@ -101,9 +101,9 @@ impl HealthPlan {
 }
 
 impl Health {
-    /// The options with their values, by their names in cluster.js. See `ServiceSpec::options`.
+    /// Returns each option's name, as written in cluster.js, and its value. See `ServiceSpec::options`.
     pub(super) fn options(&self) -> Vec<(String, Vec<String>)> {
-        // No `..`: a new field must be added here before this compiles.
+        // The pattern has no `..` on purpose, so that the compiler reports a new field that is missing here.
         let Health { check, every_ms, timeout_ms, failures, grace_ms } = self;
         let check = check.as_ref().map(|check| match check {
             Check::Off => option("health", ["false".to_owned()]),
@@ -123,14 +123,15 @@ impl Health {
     }
 }
 
-/// What another service must have reached before this one starts for the first time or is updated.
+/// A state that a service can wait for with the option `after`. The waiting service is not started or updated before the other service has
+/// reached this state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Milestone {
-    /// The process of a copy has started.
+    /// The process of at least one copy has started.
     #[n(0)]
     Started,
-    /// A copy is healthy.
+    /// At least one copy is healthy.
     #[n(1)]
     Healthy,
     /// All copies have ended with exit code 0.
@@ -161,7 +162,7 @@ mod tests {
         let image = Health { check: check("image"), every_ms: Some(5_000), failures: Some(0), ..Health::default() };
         let of = |service: Option<Health>, image: Option<&Health>| HealthPlan::of(service.as_ref(), image);
         assert_eq!(of(None, None), None);
-        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "there is nothing to check");
+        assert_eq!(of(Some(Health { every_ms: Some(1), ..Health::default() }), None), None, "an interval alone should give no plan");
         assert_eq!(of(Some(Health { check: Some(Check::Off), ..Health::default() }), Some(&image)), None);
         let own = of(None, Some(&image)).expect("the image has a check");
         assert_eq!((own.every_ms, own.timeout_ms, own.limits), (5_000, TIMEOUT_MS, HealthLimits { failures: 1, grace_ms: GRACE_MS }));

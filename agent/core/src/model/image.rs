@@ -1,10 +1,10 @@
-//! Images that people push to the cluster (`disco image push`), so that no registry is needed.
+//! Images that users push to the cluster (`disco image push`), so that no registry is needed.
 
 use super::{digest::Digest, project::Project};
 use alloc::{format, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-/// A pushed image in the replicated state, which stores it under its full name. Every manager has its files.
+/// The record of a pushed image. The replicated state stores it under the image's full name. Every manager has the image's files.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct PushedImage {
     /// The digest of its index or manifest.
@@ -17,23 +17,24 @@ pub struct PushedImage {
     pub pushed_ms: u64,
 }
 
-/// The name with its tag, and without the parts that Docker adds: `app` and `docker.io/library/app` are `app:latest`. So an image is found
-/// however cluster.js writes its name. The name of a file or folder stays as it is.
+/// Normalizes an image name: adds the default tag, and removes Docker's default prefixes. Both `app` and `docker.io/library/app` become
+/// `app:latest`, so it does not matter which form cluster.js uses. A name that refers to a local file or folder stays unchanged.
 pub fn full_name(name: &str) -> String {
     if owner(name).is_some() {
         return name.into();
     }
     let short = name.strip_prefix("docker.io/").unwrap_or(name);
     let short = short.strip_prefix("library/").unwrap_or(short);
-    // A colon before the last part belongs to the port of a registry.
+    // Only a colon after the last `/` starts a tag. An earlier colon precedes the port of a registry.
     match short.rsplit('/').next().is_some_and(|last| last.contains(':')) {
         true => short.into(),
         false => format!("{short}:latest"),
     }
 }
 
-/// cluster.js may name a file or folder beside it, like `./app.tar`, and `disco apply` pushes the image. In the cluster, the name belongs
-/// to the project: `blog/./app.tar`. Returns the project that owns such a name, or `None` for any other image name.
+/// Returns the project that owns a local image name, or `None` for any other image name. A local name refers to a file or folder beside
+/// cluster.js, like `./app.tar`, from which `disco apply` makes and pushes an image. In the cluster, such a name begins with the project's
+/// name: `blog/./app.tar`.
 pub fn owner(name: &str) -> Option<Project> {
     match name.starts_with("./") {
         true => Some(Project::FIRST),
@@ -53,13 +54,13 @@ pub struct ImageView {
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ImageNews {
-    /// How much of the image the node has.
+    /// The percentage of the image that the node has fetched.
     #[n(0)]
     Percent(#[n(0)] u8),
     /// The node has the whole image.
     #[n(1)]
     There,
-    /// The reason why the image cannot be fetched, as text for people.
+    /// The reason why the image cannot be fetched, as text for the user.
     #[n(2)]
     Failed(#[n(0)] String),
 }

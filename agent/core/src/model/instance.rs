@@ -1,4 +1,4 @@
-//! A machine from a provider, before it is a node and while it is one.
+//! Instances: machines from a provider, both before and after they join the cluster as nodes.
 
 use super::{
     disk::DiskSite,
@@ -9,7 +9,7 @@ use minicbor::{Decode, Encode};
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct InstanceRecord {
-    /// The decision to launch the instance.
+    /// Identifies the decision to launch the instance.
     #[n(0)]
     pub operation: OperationId,
     /// Ascending, never reused; names and addresses are derived from it. The bootstrap instance is 1.
@@ -29,13 +29,13 @@ pub struct InstanceRecord {
     pub node: Option<NodeId>,
     #[n(7)]
     pub launched_ms: u64,
-    /// The last failure of its launch, start or termination, as text for people.
+    /// The most recent error from launching, starting or terminating the instance, as text for the user.
     #[n(8)]
     pub problem: String,
     /// When `state` last changed.
     #[n(9)]
     pub since_ms: u64,
-    /// The parameters of its launch, fixed by the decision: every leader that repeats the launch asks for exactly the same.
+    /// The launch parameters. They are fixed when the launch is decided, so that any leader that repeats the launch sends the same request.
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
@@ -75,7 +75,7 @@ impl InstanceState {
     }
 }
 
-/// The state that a person or the leader wants for the machine. If it is `Stopped`, the plan does not start the machine again.
+/// The state that an administrator or the leader wants for the machine. If it is `Stopped`, the plan does not start the machine again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum InstanceDesired {
@@ -97,17 +97,17 @@ impl InstanceDesired {
     }
 }
 
-/// Why the plan ends a machine by itself.
+/// Why the plan terminates a machine automatically.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum EndReason {
-    /// A person or a script asked for fewer nodes than there are machines.
+    /// There are more machines than the number of nodes that a user or a script asked for.
     #[n(0)]
     TooMany,
     /// Its node was lost for longer than `replace_after`.
     #[n(1)]
     Lost,
-    /// No node joined from it within `replace_after`.
+    /// The machine did not join the cluster within `replace_after`.
     #[n(2)]
     NeverJoined,
 }
@@ -119,7 +119,7 @@ pub struct InstanceSeen {
     pub operation: Option<OperationId>,
     pub address: String,
     pub state: InstanceState,
-    /// The address for clients outside of the provider's network, `host:port`; empty if there is only `address`.
+    /// The address for clients outside of the provider's network, `host:port`; empty if the machine has no address other than `address`.
     pub public_address: String,
     /// The machine's memory in bytes; `None` if the provider does not report it.
     pub memory: Option<u64>,
@@ -127,16 +127,16 @@ pub struct InstanceSeen {
     pub zone: Option<String>,
 }
 
-/// Where the cluster's public address leads.
+/// Where the cluster's public address is attached.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Attached {
     /// The instance that has the address.
     pub id: String,
-    /// The address with the nodes' port, `host:port`.
+    /// The public address together with the port that nodes listen on, as `host:port`.
     pub address: String,
 }
 
-/// The part of the status that is about the provider. Only the leader fills it.
+/// The part of the status that is about the provider. Only the leader fills it in.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProviderView {
     /// The parameters of future launches.
@@ -147,13 +147,14 @@ pub struct ProviderView {
     pub node_addresses: BTreeMap<NodeId, String>,
 }
 
-/// The launch parameters that the logic knows. Only the provider's driver uses the others.
+/// The names of the launch parameters that the logic interprets. All other parameters are used only by the provider's driver.
 pub mod parameter {
-    /// Addresses of managers that the new node asks to join, separated by commas. The leader sets them when it decides on the launch.
+    /// Comma-separated addresses of the managers that the new node contacts to join the cluster. The leader sets them when it decides
+    /// on the launch.
     pub const SEEDS: &str = "seeds";
     /// `true`: a spot machine. It is cheaper because it uses spare capacity, but the provider may take it back at any time.
     pub const SPOT: &str = "spot";
-    /// The provider's name of the cluster's public address.
+    /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
     /// The zone for the machine, because a disk needs a machine there. Only the leader sets it. If it is missing, the provider chooses.
     pub const ZONE: &str = "zone";

@@ -25,7 +25,8 @@ use alloc::{string::String, sync::Arc, vec::Vec};
 use core::net::IpAddr;
 use minicbor::{Decode, Encode};
 
-/// What a node's clocks show when it sends a message. 0: unknown, or not sent by an older build.
+/// What a node's clocks show when it sends a message. 0 means that the value is unknown, or that the sender is an older build that omits
+/// it.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Clocks {
     /// The node's wall clock.
@@ -37,23 +38,23 @@ pub struct Clocks {
     pub boot: u64,
 }
 
-/// What a manager knows about the disk with its part of the log.
+/// What a manager knows about the disk that holds its copy of the log.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct DiskFacts {
     /// How long the slowest write of the last minute took.
     pub slowest_ms: u64,
-    /// How many bytes are free, if that is too little.
+    /// The number of free bytes. Set only if the disk is almost full.
     pub free: Option<u64>,
 }
 
-/// Why other nodes cannot connect to a node, although it can connect to them.
+/// Why other nodes cannot connect to a node that is able to connect to them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Obstacle {
     /// No connection to its address can be made.
     NoConnection,
     /// Another node, or another program, answers at its address.
     OtherNode,
-    /// Small requests pass, but large ones do not.
+    /// Small requests get through, but large ones do not.
     LargePackets,
 }
 
@@ -66,7 +67,7 @@ pub enum Input {
     Persisted {
         number: u64,
     },
-    /// The disk of the store has only this many bytes free. `None`: it has enough again.
+    /// The store's disk has only this many bytes free. `None`: it has enough free space again.
     DiskFree(Option<u64>),
     /// The store failed. The node must stop, because otherwise it would confirm data that is not durable.
     StoreFailed {
@@ -142,7 +143,7 @@ pub enum Input {
         step: Option<(u64, MoveStep)>,
         outcome: CopyOutcome,
     },
-    /// Answer to `Effect::UploadBackup`. The error is text for people.
+    /// Answer to `Effect::UploadBackup`. The error is a message for the user.
     BackupUploaded {
         id: u64,
         outcome: Result<(), String>,
@@ -164,7 +165,7 @@ pub enum Input {
         name: String,
         outcome: Certified,
     },
-    /// Answer to `Effect::SetDns`. The error is text for people.
+    /// Answer to `Effect::SetDns`. The error is a message for the user.
     DnsSet {
         id: u64,
         name: String,
@@ -181,21 +182,21 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member that knows no leader has answered this node's report with the members' addresses.
-    MembersNamed(Vec<ManagerAddress>),
+    /// A member that knows no leader has answered this node's report with a list of all members.
+    MembersNamed(Vec<Peer>),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input
     /// comes before `ReportAnswered`.
     Doubled(Option<NodeId>),
-    /// The driver has read the lists of seeds. While this node knows no manager, it also sends its reports to these addresses.
+    /// The driver has read the lists of seeds. As long as this node knows no manager, it also sends its reports to these addresses.
     Seeds(Vec<ManagerAddress>),
-    /// The status of this node's certificates: at the start of the process, and after each change.
+    /// The status of this node's certificates. Sent when the process starts, and after each change.
     CertificateStatus(CertificateStatus),
-    /// The cluster answered a report: this node was removed for good.
+    /// The answer to a report said that this node was permanently removed from the cluster.
     Removed,
-    /// The runtime reports what happened to a task's process. At the start of the process, it sends one `Up { ready: true }` or `Ended` for
-    /// each task found on disk, then `TasksFound`.
+    /// The runtime reports what happened to a task's process. When the daemon starts, the runtime sends one `Up { ready: true }` or `Ended`
+    /// for each task found on disk, then `TasksFound`.
     Task {
         number: TaskNumber,
         event: TaskEvent,
@@ -209,7 +210,7 @@ pub enum Input {
         id: u64,
         outcome: Result<ScriptReport, String>,
     },
-    /// Answer to `Effect::Notify`. The error is a text for people, without the secret parts of the URL.
+    /// Answer to `Effect::Notify`. The error is a message for the user, without the secret parts of the URL.
     Notified {
         id: u64,
         outcome: Result<(), String>,
@@ -218,7 +219,7 @@ pub enum Input {
     ReloadScript,
     /// SIGTERM: transfer leadership, then `Effect::Stop`.
     Shutdown,
-    /// Like `Shutdown`, but another program continues in this process, so tasks always keep running.
+    /// Like `Shutdown`, but this process then executes another version of the program. The tasks always keep running in this case.
     Restart,
     /// The program that ran on trial was confirmed (`model/program.rs`).
     Confirmed,
@@ -253,7 +254,7 @@ pub enum Effect {
         number: u64,
         batch: Batch,
     },
-    /// Raft messages for a member, over the connection to its node. The driver may drop them; then it should send `Unreachable`.
+    /// Send Raft messages to a member, over the connection to its node. The driver may drop them, and should then send `Unreachable`.
     Send {
         node: NodeId,
         address: String,
@@ -289,7 +290,7 @@ pub enum Effect {
         node: NodeId,
         address: String,
     },
-    /// Let a node delete the data of a given-up volume, or a repository with copies; answered by `VolumeDeleted`.
+    /// Tell a node to delete the data of a removed volume, or a repository with copies; answered by `VolumeDeleted`.
     DeleteVolume {
         node: NodeId,
         address: String,
@@ -297,9 +298,9 @@ pub enum Effect {
         name: Option<String>,
         number: u64,
     },
-    /// Copy a volume into its repository, or fill it from there; answered by `VolumeCopied`.
+    /// Copy a volume into its repository, or restore the volume from there; answered by `VolumeCopied`.
     CopyVolume(Box<CopyOrder>),
-    /// Delete the repository with this number from its bucket; answered by `VolumeDeleted`.
+    /// Delete this repository, given by its number, from its bucket; answered by `VolumeDeleted`.
     DeleteFromBucket(u64, Box<BucketAccess>),
     /// Encrypt the cluster's own backup, and store it in this folder of a bucket; answered by `BackupUploaded { id }`.
     UploadBackup {
@@ -327,8 +328,8 @@ pub enum Effect {
         id: u64,
         call: DnsCall,
     },
-    /// Report to the leader that this node is alive. If the leader is unknown, send it to the addresses in `try_in_order`, one after the
-    /// other, until one answers.
+    /// Report to the leader that this node is alive. If the leader is unknown, send the report to the addresses in `try_in_order`, one
+    /// after the other, until one answers.
     Report {
         report: Report,
         try_in_order: Vec<ManagerAddress>,
@@ -340,15 +341,15 @@ pub enum Effect {
         index: u64,
         access: Option<Arc<Access>>,
     },
-    /// Save the keyring file, or delete it (`None`), before the answer to AddMember/RemoveMember is sent.
+    /// Save the keyring file, or delete it (`None`). This must finish before the answer to `AddMember` or `RemoveMember` is sent.
     Keyring(Option<Keyring>),
     /// Save this node's orders. Finish this before the next effect, because that effect may carry out the orders.
     Assignment(Orders),
     /// A call for the runtime.
     Task(TaskCall),
-    /// Which connections this node must carry for its tasks. It replaces the former table.
+    /// The connections that this node must forward for its tasks. Replaces the previous table.
     Links(LinkTable),
-    /// Which public names this node must serve. It replaces the former table.
+    /// The public names that this node must serve. Replaces the previous table.
     Ingress(IngressTable),
     /// The pushed images that this node must have. The driver gets missing ones from other nodes.
     Images(Vec<Image>),
@@ -357,14 +358,14 @@ pub enum Effect {
         id: u64,
         notice: Notice,
     },
-    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One call that a person waits
-    /// for (an expression, or `configure` of modules without a version) may run at the same time.
+    /// Run a hook of a project's script; answered by `Scripted { id }`. Each project runs one hook at a time. One interactive call, for
+    /// which a user is waiting, may run alongside it: `disco eval`, or the `configure` of `disco plan`.
     Script {
         id: u64,
         call: ScriptCall,
     },
-    /// End the executors of running script calls, because their answers are no longer needed. `project`: only the calls of this project
-    /// end, because its modules changed. `None`: all calls end, because this node no longer leads.
+    /// End the executors of running script calls, because their answers are no longer needed. If `project` is set, only that project's
+    /// calls end, because its modules changed. If it is `None`, all calls end, because this node no longer leads.
     ScriptEnd {
         project: Option<Project>,
     },
@@ -373,7 +374,7 @@ pub enum Effect {
         level: Level,
         text: String,
     },
-    /// End the process with this reason. `failed` → exit code 2.
+    /// End the process for the reason in `why`. If `failed` is set, the exit code is 2.
     Stop {
         failed: bool,
         why: String,
@@ -415,7 +416,7 @@ pub enum Level {
 /// One durable transaction. Applied in this order: seat, snapshot, entries, hard state.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Batch {
-    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave it.
+    /// Take a new Raft seat (this deletes all Raft data of an earlier seat), or leave the current one.
     pub seat: Option<Seat>,
     /// Replaces the snapshot and drops all entries up to its index (all entries, if `reset_log`).
     pub snapshot: Option<SnapshotRecord>,
@@ -438,7 +439,7 @@ pub struct SnapshotRecord {
     /// Opaque metadata (term, ConfState).
     pub meta: Vec<u8>,
     pub data: Arc<Vec<u8>>,
-    /// The snapshot came from a leader: all stored entries are void, whatever their index.
+    /// True if the snapshot came from a leader. All stored entries are then invalid, whatever their index.
     pub reset_log: bool,
 }
 
@@ -458,21 +459,22 @@ pub struct Restored {
     pub hard_state: Option<Vec<u8>>,
 }
 
-/// The secrets of voters and learners. They are in a file of mode 0600, never in a log or snapshot, and are never printed.
+/// The cluster's private keys, which only voters and learners have. The keys are stored in a file with mode 0600. They never appear in a
+/// log or snapshot, and are never printed.
 #[derive(Clone, PartialEq, Eq, Encode, Decode)]
 pub struct Keyring {
     /// PKCS#8 DER of the CA's key.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub ca_key: Vec<u8>,
-    /// 32 bytes: derives launch tokens.
+    /// 32 bytes, used to derive launch tokens.
     #[cbor(n(1), with = "minicbor::bytes")]
     pub join_key: Vec<u8>,
-    /// 32 bytes: encrypts secrets at rest.
+    /// 32 bytes, used to encrypt secrets at rest.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub secrets_key: Vec<u8>,
     #[n(3)]
     pub epoch: u32,
-    /// The next keys, while one CA replaces another.
+    /// The new CA's keys, while the CA is being replaced.
     #[n(4)]
     pub next: Option<NextKeys>,
 }

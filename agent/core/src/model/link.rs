@@ -1,14 +1,14 @@
 //! Links: connections from a task to the services that it names in `links`, on any node.
 //!
-//! Each node gets a [`LinkTable`] with its orders. Its process `discod links` carries the connections by this table. It asks no manager for
-//! a connection, so links also work while the cluster has no leader.
+//! Each node gets a [`LinkTable`] from the leader. The node's `discod links` process forwards the connections according to this table. It
+//! never has to ask a manager, so links also work while the cluster has no leader.
 
 use super::ids::{NodeId, TaskNumber};
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 use core::net::Ipv4Addr;
 use minicbor::{Decode, Encode};
 
-/// What a node must know to carry the connections of its tasks, and the connections to its tasks.
+/// What a node must know to forward connections from and to its tasks.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LinkTable {
     /// The links of this node's tasks.
@@ -23,7 +23,7 @@ pub struct LinkTable {
     /// The public TCP ports that this node must open, because no task of the service runs here.
     #[n(3)]
     pub published: Vec<PublishedPort>,
-    /// The public services whose visitors this node lets in. The process `discod ingress` asks for connections to them.
+    /// The public services for which this node accepts visitors. The `discod ingress` process requests connections to these services.
     #[n(4)]
     #[cbor(default)]
     pub ingress: Vec<String>,
@@ -32,17 +32,18 @@ pub struct LinkTable {
     #[n(5)]
     #[cbor(default)]
     pub calls: BTreeMap<NodeId, String>,
-    /// Set only if other nodes cannot connect to this node. Names the relay through which it reaches other nodes with the same problem.
+    /// Set only if other nodes cannot connect to this node. Names the relay through which this node reaches other nodes that cannot accept
+    /// connections either.
     #[n(6)]
     #[cbor(default)]
     pub relay: Option<Relay>,
-    /// The nodes between which this node relays connections, because they cannot accept connections themselves. Empty for most nodes.
+    /// The nodes that use this node as their relay, because they cannot accept connections themselves. Empty for most nodes.
     #[n(7)]
     #[cbor(default)]
     pub connects: Vec<NodeId>,
 }
 
-/// A node that relays connections between two nodes that can open connections but cannot accept them.
+/// A node that relays traffic between two other nodes, each of which can open connections but cannot accept them.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Relay {
     #[n(0)]
@@ -70,10 +71,10 @@ pub struct Link {
     /// The full name of the task's service.
     #[n(1)]
     pub service: String,
-    /// The host name by which the task calls the other service.
+    /// The host name that the task uses to connect to the other service.
     #[n(2)]
     pub name: String,
-    /// The place of the link among the links of its task, in the order of their names. See [`link_address`].
+    /// The position of the link among the links of its task, in the order of their names. See [`link_address`].
     #[n(3)]
     pub index: u8,
     /// The full name of the other service.
@@ -87,7 +88,7 @@ pub struct Target {
     /// The tasks that take connections now.
     #[n(0)]
     pub endpoints: Vec<Endpoint>,
-    /// Something outside the cluster, like `10.0.0.9:5432`. Then there are no endpoints.
+    /// An address outside the cluster, like `10.0.0.9:5432`. If it is set, there are no endpoints.
     #[n(1)]
     pub external: Option<String>,
     /// The declared ports that visitors may reach.
@@ -116,7 +117,7 @@ pub struct Endpoint {
 /// A service that may connect to tasks of this node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct Caller {
-    /// The full name of the calling service. Empty: visitors of a public port of `target`.
+    /// The full name of the calling service. Empty if the callers are visitors who use a public port of `target`.
     #[n(0)]
     pub service: String,
     #[n(1)]
@@ -139,15 +140,16 @@ pub struct PublishedPort {
     pub port: u16,
 }
 
-/// The loopback address of a task's link with this index. Each task with a network of its own has the same addresses: they exist only
-/// inside its network namespace.
+/// The loopback address of the link at position `index` among a task's links. All tasks with their own network use the same addresses,
+/// which exist only inside each task's network namespace.
 pub const fn link_address(index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 80, 0, index + 1)
 }
 
 /// The loopback address of a link if the task uses the node's network. In that network, the links of different tasks need different
-/// addresses. Several nodes may share one machine, but tasks have different numbers in the whole cluster. Two tasks on one machine get the
-/// same address only if their numbers are equal in the lowest 13 bits.
+/// addresses. So the address is derived from the task's number. That number is unique in the whole cluster, which keeps the addresses apart
+/// even if several nodes share one machine. Two tasks on one machine get the same address only if their numbers are equal in the lowest 13
+/// bits.
 pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     let bits = ((task.0 & 0x1fff) as u32) << 7 | index as u32;
     let [_, second, third, fourth] = bits.to_be_bytes();
@@ -155,13 +157,13 @@ pub const fn link_address_on_node(task: TaskNumber, index: u8) -> Ipv4Addr {
     Ipv4Addr::new(127, 96 | second, third, fourth)
 }
 
-/// Whether a link may have this name, which becomes a line of the task's /etc/hosts.
+/// Whether this is a valid name for a link. The name is written into the task's /etc/hosts.
 pub fn is_link_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || ['-', '_', '.'].contains(&c);
     !name.is_empty() && name.len() <= super::limits::NAME_BYTES_MAX && name.chars().all(plain) && name != "localhost"
 }
 
-/// The name of a link's variable: `DB_PORT` for `db` and `PORT`.
+/// Returns the name of a link's environment variable. For example, the link `db` and the suffix `PORT` give `DB_PORT`.
 pub fn link_variable(link: &str, suffix: &str) -> String {
     let upper = link.chars().map(|c| if c.is_ascii_alphanumeric() { c.to_ascii_uppercase() } else { '_' });
     upper.chain(['_']).chain(suffix.chars()).collect()

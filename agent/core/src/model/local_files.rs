@@ -1,8 +1,8 @@
-//! Files and folders beside cluster.js that containers get: `volumes: ["./site:/usr/share/nginx/html:ro"]`.
+//! Files and folders beside cluster.js that are mounted into containers, like `volumes: ["./site:/usr/share/nginx/html:ro"]`.
 //!
-//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of what it has
-//! packed is one of the project's modules (`LIST`). So a plan, a new leader and a return to earlier modules use exactly the files that
-//! belong to the modules.
+//! `disco` packs each of them into an image with one layer, and sends the images to the cluster like pushed images. The list of the packed
+//! files is stored as one of the project's modules (`LIST`), so it has the same version as the script. This ensures that `disco plan`, a
+//! new leader and a rollback all get exactly the files that belong to that version.
 
 use super::{
     container::{FILES_SUFFIX, Image, Mount, MountSource, Packed, image_name},
@@ -19,10 +19,11 @@ use alloc::{
     vec::Vec,
 };
 
-/// The name of the module that holds the list. It cannot collide with a user's module, because those never have hidden names.
+/// The name of the module that holds the list. It cannot collide with a user's module, because the names of those modules never begin with
+/// a dot.
 pub const LIST: &str = ".files";
 
-/// Whether the image with this name has files from beside cluster.js.
+/// Whether this is the name of an image that holds files uploaded with cluster.js.
 pub fn is_image_name(name: &str) -> bool {
     image::owner(name).is_some() && name.ends_with(FILES_SUFFIX)
 }
@@ -31,9 +32,9 @@ pub fn is_image_name(name: &str) -> bool {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct WantedFiles {
     pub path: String,
-    /// A container may write to it: a folder becomes a volume.
+    /// True if a container may write to the path. Such a folder becomes a volume.
     pub is_written: bool,
-    /// The folder's volume exists already, so its content is not needed.
+    /// True if the folder's volume already exists, so that the folder's content is not needed.
     pub has_volume: bool,
 }
 
@@ -67,7 +68,7 @@ impl FileList {
         FileList(modules.get(LIST).map(|text| text.lines().filter_map(line).collect()).unwrap_or_default())
     }
 
-    /// The images with the content, under their names in the cluster.
+    /// The images that hold the packed content, named as they are in the cluster.
     pub fn images(&self, project: &Project) -> Vec<Image> {
         let image = |(path, found): (&String, &Found)| match found {
             Found::File(packed) | Found::Folder(Some(packed)) => {
@@ -78,7 +79,7 @@ impl FileList {
         self.0.iter().filter_map(image).collect()
     }
 
-    /// The text of the module.
+    /// Returns the list as the text of the module `LIST`.
     pub fn text(&self) -> String {
         let line = |(path, found): (&String, &Found)| match found {
             Found::File(Packed { image, layer }) => format!("file {image} {layer} {path}\n"),

@@ -41,7 +41,7 @@ pub struct NodeRecord {
     pub instance: Option<String>,
     #[n(10)]
     pub joined_ms: u64,
-    /// Why the node is lost, as text for people.
+    /// Why the node is lost, as text for the user.
     #[n(11)]
     pub reason: String,
     /// The newest kind of command that the node's build understands.
@@ -53,25 +53,26 @@ pub struct NodeRecord {
     /// When `state` last changed.
     #[n(14)]
     pub since_ms: u64,
-    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it may not be used again: the node must
+    /// True if the seat `member` has been in the Raft group. After such a seat has left the group, it must not be used again: the node must
     /// give it up and get a new one.
     #[n(15)]
     pub seated: bool,
-    /// A person removed the node: it leaves the Raft group first, then the cluster.
+    /// An administrator removed the node: it leaves the Raft group first, then the cluster.
     #[n(16)]
     pub leaving: bool,
-    /// A person drained the node: whenever it is present, its state is `Draining`.
+    /// An administrator drained the node. Whenever the node is alive, its state is `Draining`.
     #[n(17)]
     #[cbor(default)]
     pub drained: bool,
-    /// The role that a person chose for the node; `None`: the cluster decides.
+    /// The role that an administrator chose for the node; `None`: the cluster decides.
     #[n(18)]
     pub preference: Option<Role>,
-    /// Reported only while one CA replaces another.
+    /// Reported only while the CA is being replaced.
     #[n(19)]
     #[cbor(default)]
     pub certificate_status: CertificateStatus,
-    /// The labels that the node's token allows (`KIND_OF_DESCRIPTIONS`), as in `TokenLabels`. `None`: any.
+    /// The labels that the node's token allows, as in `TokenLabels`. `None` allows any labels. Recorded only once `KIND_OF_DESCRIPTIONS` is
+    /// allowed.
     #[n(20)]
     pub label_limits: Option<BTreeMap<String, Option<String>>>,
 }
@@ -104,11 +105,11 @@ impl NodeState {
 /// Once the log may contain this kind of command, a node's name and labels in the state follow the node's configuration.
 pub const KIND_OF_DESCRIPTIONS: u32 = 7;
 
-/// The state shown to people for a node that is ready, but that the leader cannot connect to. It is not a `NodeState`, because each leader
-/// finds this out for itself.
+/// The state shown to users for a node that is ready, but that the leader cannot connect to. It is not a `NodeState` and is not replicated,
+/// because each leader tests its own connections.
 pub const UNREACHABLE: &str = "unreachable";
 
-/// The role that a node may have. A node with a `Worker` token never becomes a voter by itself.
+/// The role that a node is allowed to have. A node that joined with a `Worker` token becomes a voter only if an administrator promotes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum Role {
@@ -130,14 +131,14 @@ impl Role {
 /// Which Unix users a node's tasks run as.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum TaskUsers {
-    /// The node has not reported this to the present leader yet.
+    /// The node has not reported this to the current leader yet.
     #[default]
     Unknown,
     /// Each service has a user of its own.
     Own,
     /// All tasks run as the daemon's user.
     Daemon,
-    /// Like `Daemon`, but only because an earlier release has installed the machine.
+    /// Like `Daemon`, but only because the machine was set up by an earlier release.
     Former,
 }
 
@@ -153,7 +154,7 @@ impl TaskUsers {
         }
     }
 
-    /// Returns `Unknown` for a word that this build does not know, because a newer build may send one.
+    /// Returns `Unknown` for any word that this build does not know. A newer build may send such words.
     pub fn parse(text: &str) -> TaskUsers {
         TaskUsers::ALL.into_iter().find(|users| users.as_str() == text).unwrap_or_default()
     }

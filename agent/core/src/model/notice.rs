@@ -1,14 +1,14 @@
-//! Problems, and the notices about them that the cluster posts to an address.
+//! Problems, and the notices about them that the cluster posts to a URL.
 
 use super::limits::NOTIFY_BYTES_MAX;
 use alloc::{collections::BTreeMap, string::String, vec::Vec};
 
-/// Something that is not as desired.
+/// A way in which the cluster differs from its desired state.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Problem {
-    /// The subject, like `node n2 lost`. It stays the same as long as the problem lasts, while numbers and reasons in `text` may change.
+    /// The subject, like `node n2 lost`. It stays the same until the problem ends, whereas numbers and reasons in `text` may change.
     pub about: String,
-    /// One sentence for people.
+    /// One sentence for the user.
     pub text: String,
 }
 
@@ -21,16 +21,16 @@ impl Problem {
 /// The problems that were posted and have not ended since. Maps each problem's subject to its text.
 pub type Posted = BTreeMap<String, String>;
 
-/// One message to the address in the cluster's option `notify`.
+/// One message to the address in the cluster's `notify` option.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Notice {
     pub url: String,
     pub cluster: String,
-    /// Nothing was posted to this address before.
+    /// True if nothing has been posted to this address before.
     pub is_first: bool,
     pub begun: Vec<Problem>,
     pub ended: Vec<Problem>,
-    /// Number of further new problems, for which the list of posted problems has no room.
+    /// The number of additional new problems that did not fit into the list of posted problems.
     pub more: usize,
 }
 
@@ -42,7 +42,7 @@ pub fn is_web_address(url: &str) -> bool {
         && rest.is_some_and(|rest| !rest.starts_with(['/', '?', '#']) && !rest.is_empty())
 }
 
-/// The address without the parts that may be secret, for people: `https://hooks.example.com/…`.
+/// The address without the parts that may be secret, for display: `https://hooks.example.com/…`.
 pub fn shown(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return "…".into() };
     let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();

@@ -1,7 +1,7 @@
 //! Projects: folders that share one cluster. Each owns what its cluster.js declares: services, keys, modules, hooks.
 //!
-//! The first project has no name. Its services are named as they were before a cluster could have several projects: `web`. The full name of
-//! any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
+//! The first project has no name. Its services have plain names like `web`, as in earlier releases that had only one project. The full name
+//! of any other project's service begins with the project's name: `blog/web`. The state, events and nodes use full names.
 
 use super::{container::MountSource, service};
 use alloc::{borrow::Cow, format, string::String};
@@ -16,7 +16,7 @@ pub struct Project(#[n(0)] String);
 impl Project {
     pub const FIRST: Project = Project(String::new());
 
-    /// `/` and the empty text mean the first project. `None`: no project can have this name.
+    /// `/` and the empty string mean the first project. Returns `None` if `text` is not a valid project name.
     pub fn parse(text: &str) -> Option<Project> {
         match text {
             "" | "/" => Some(Project::FIRST),
@@ -52,7 +52,7 @@ impl Project {
         }
     }
 
-    /// The reverse of `full_name`: how this project's files name the service.
+    /// The reverse of `full_name`: the service's name as written in this project's files.
     pub fn short_name<'a>(&self, full_name: &'a str) -> Cow<'a, str> {
         match split(full_name) {
             (project, short) if project == self.0 => short.into(),
@@ -93,7 +93,7 @@ impl Project {
     }
 }
 
-/// As people write it: `/` for the first project.
+/// Formats the name as users write it: `/` for the first project.
 impl fmt::Display for Project {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.is_first() { "/" } else { &self.0 })

@@ -1,4 +1,4 @@
-//! The option `public` of a service: the names at which the internet reaches it.
+//! A service's `public` option: the names under which it is reachable from the internet.
 
 use super::{
     limits::{PUBLIC_HOST_BYTES_MAX, PUBLIC_PATH_BYTES_MAX},
@@ -18,17 +18,17 @@ pub const ANSWER_TIMEOUT_MS: u64 = 60_000;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Public {
-    /// At least one. Requests to the others are redirected to the first.
+    /// Never empty. Requests to any name but the first are redirected to the first.
     #[n(0)]
     pub names: Vec<PublicName>,
-    /// The name of a secret of the service's project. Its lines are `user:password`, and visitors must know one of them.
+    /// The name of a secret in the service's project. It holds one `user:password` per line, and visitors must log in with one of them.
     #[n(1)]
     pub password: Option<String>,
     /// How long the service may take to begin its answer.
     #[n(2)]
     pub timeout_ms: Option<u64>,
-    /// The name of a secret of the service's project, which holds a certificate for all names and its private key. If this is set, the
-    /// cluster orders no certificate.
+    /// The name of a secret in the service's project. It holds a certificate for all names, and the matching private key. If this is set,
+    /// the cluster orders no certificate.
     #[n(3)]
     pub certificate: Option<String>,
 }
@@ -43,24 +43,25 @@ impl Public {
     }
 }
 
-/// Whether this is a host name like `*.example.org`, which stands for all names with one more part.
+/// Whether this is a host name like `*.example.org`, in which `*` matches any one label.
 pub fn is_wildcard(host: &str) -> bool {
     host.starts_with("*.")
 }
 
-/// A host name, and the part of its paths that belongs to the service.
+/// A host name, and the path prefix under which requests go to the service.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct PublicName {
-    /// In lower case. Empty (`public: true`): the addresses of the nodes, for requests that name no host.
+    /// In lower case. It is empty for `public: true`. The service then gets the requests that use a node's IP address instead of a host
+    /// name.
     #[n(0)]
     pub host: String,
-    /// `/` for all paths. `/api` stands for itself and everything below it.
+    /// `/` for all paths. `/api` matches `/api` and everything below it.
     #[n(1)]
     pub path: String,
 }
 
 impl PublicName {
-    /// The addresses of the nodes.
+    /// Returns the name for `public: true`, which matches requests to the IP addresses of the nodes.
     pub fn of_nodes() -> PublicName {
         PublicName { host: String::new(), path: "/".into() }
     }
@@ -80,7 +81,7 @@ impl PublicName {
             return Err("`*` can only be the first part, like in \"*.example.org\"".into());
         }
         if !host.is_ascii() {
-            return Err("write the name as DNS has it, like \"xn--bcher-kva.example\"".into());
+            return Err("write the name in its ASCII (Punycode) form, like \"xn--bcher-kva.example\"".into());
         }
         if host.contains(':') {
             return Err("leave out the port: services are public at the ports 80 and 443".into());
@@ -96,7 +97,7 @@ impl PublicName {
             return Err("a host name has letters, digits and `-`, in parts with `.` between them".into());
         }
         let path = path.trim_end_matches('/');
-        // Requests with these parts never reach the service by this path: browsers resolve them.
+        // Refuse empty segments, `.` and `..`. Browsers normalize paths, so no request would match a path with such segments.
         let is_part = |part: &str| !part.is_empty() && part != "." && part != "..";
         let is_plain = |c: char| c.is_ascii_graphic() && !"?#%\\\"<>".contains(c);
         if path.len() > PUBLIC_PATH_BYTES_MAX || !path.split('/').skip(1).all(is_part) || !path.chars().all(is_plain) {
@@ -105,7 +106,7 @@ impl PublicName {
         Ok(PublicName { host, path: if path.is_empty() { "/".to_owned() } else { path.to_owned() } })
     }
 
-    /// Whether requests for this path belong to the name: `/api` and `/api/x` do for `example.org/api`, but `/apis` does not.
+    /// Whether this name covers requests for `path`. For example, `example.org/api` covers `/api` and `/api/x`, but not `/apis`.
     pub fn covers(&self, path: &str) -> bool {
         self.rest(path).is_some()
     }
@@ -116,7 +117,7 @@ impl PublicName {
     }
 }
 
-/// As in cluster.js.
+/// Formats the name as it is written in cluster.js.
 impl fmt::Display for PublicName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(if self.host.is_empty() { "true" } else { &self.host })?;

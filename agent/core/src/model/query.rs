@@ -39,9 +39,9 @@ pub enum Principal {
     Node(NodeId),
     /// No certificate: may only join.
     Joiner,
-    /// A certificate that may apply this project and do nothing else.
+    /// A client whose certificate allows it only to apply this project.
     Deploy(Project),
-    /// A project's script on the leader of this term: the term fences the script's writes.
+    /// A project's script on the leader of this term: the script's writes take effect only in that term.
     Script {
         term: u64,
         project: Project,
@@ -69,14 +69,14 @@ pub enum Request {
         token: ShownToken,
         node: NodeId,
     },
-    /// Whether the holder of this token may fetch a program. This does not use up the token, and is never forwarded.
+    /// Whether the holder of this token may fetch a program. Never forwarded, and does not use up the token.
     Fetch {
         token: ShownToken,
     },
     /// A node's report about itself.
     Report(Report),
-    /// What would change in a project if these modules were applied (path to source). With `None`, plans a rollback to the previous
-    /// modules. The leader runs `configure` and records its calls without carrying them out.
+    /// What would change in a project if these modules were applied. `modules` maps each path to its source code. With `None`, plans a
+    /// rollback to the previous modules. The leader runs `configure` and records its calls without carrying them out.
     Plan {
         project: Project,
         modules: Option<BTreeMap<String, String>>,
@@ -86,12 +86,13 @@ pub enum Request {
         project: Project,
         expression: String,
     },
-    /// Continue on this node without these managers, which are gone for good. If the list is empty, the answer only names the managers that
-    /// this node cannot reach. Never forwarded.
+    /// Recover the cluster on this node, without the managers in `lost`, which are gone for good. If the list is empty, the answer only
+    /// names the managers that this node cannot reach. Never forwarded.
     Recover {
         lost: Vec<NodeId>,
     },
-    /// The cluster's own backup, from this manager's copy of the state. That copy must include the log entry `index`. Never forwarded.
+    /// Asks for the cluster's own backup, made from this manager's copy of the state. That copy must include the log entry `index`. Never
+    /// forwarded.
     Backup {
         index: u64,
     },
@@ -100,7 +101,7 @@ pub enum Request {
         content: SecretValue,
         nodes: u32,
     },
-    /// The secrets that a task of this node names. Only the daemon itself may ask: no request from outside becomes this one.
+    /// The secrets used by one of this node's tasks. Only the daemon itself may ask; no network request is translated into this variant.
     TaskSecrets(TaskNumber),
     /// The login that a project uses for a registry (`Image::registry`), from this manager's copy of the state. Only the daemon itself may
     /// ask.
@@ -110,7 +111,7 @@ pub enum Request {
     },
     /// The secret of the repository with this number. Only the daemon itself may ask.
     CopiesSecret(u64),
-    /// From which nodes this node can get the image with this digest. Only the daemon itself may ask.
+    /// The nodes from which this node can fetch the image with this digest. Only the daemon itself may ask.
     ImageSources(Digest),
 }
 
@@ -120,7 +121,7 @@ pub enum Op {
     /// A command that enters the log unchanged. `Command::topic` decides which clients may request it. Most commands may be proposed only
     /// by the leader.
     Command(Command),
-    /// The leader makes the token.
+    /// Creates a join token. The leader generates it.
     TokenCreate {
         role: Role,
         ttl_ms: u64,
@@ -128,17 +129,19 @@ pub enum Op {
         /// See `TokenRecord::labels`.
         labels: Option<TokenLabels>,
     },
-    /// Node id or name, which the leader looks up.
+    /// Removes the node with this id or name. The leader looks the node up.
     NodeRemove(String),
     /// Node id or name.
     NodeDrain { node: String, drain: bool },
     /// Node id or name: promotes the node to a manager, or demotes it.
     NodePrefer { node: String, role: Role },
-    /// Replace the CA in force with a new one. These are its keys, made for this request. The leader gives them to all managers first.
+    /// Replace the active CA with a new one. The value holds the new CA's keys, which were made for this request. The leader first sends
+    /// the keys to all managers.
     CaRotate(Box<NextKeys>),
-    /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides up to which kind.
+    /// The programs from before the upgrade are no longer needed, so newer commands may enter the log. The leader decides which kinds to
+    /// allow.
     UpgradeFinish,
-    /// The leader encrypts the value.
+    /// Sets a secret. The leader encrypts the value.
     SecretSet { project: Project, name: String, value: SecretValue },
 }
 
@@ -170,7 +173,7 @@ pub enum Query {
     },
     /// This node's own Raft status; never forwarded, always stale.
     Member,
-    /// These two read keys of any project. The requests for keys above read only those of the first project.
+    /// `ProjectKey` and `ProjectKeys` read the keys of any project. `KvGet` and `KvList` read only the keys of the first project.
     ProjectKey {
         project: Project,
         key: String,
@@ -198,13 +201,13 @@ pub enum Answer {
         index: u64,
         view: View,
     },
-    /// The client must send its request to `leader`. If that is the node that sent this answer, it has only just begun to lead, and the
-    /// client must ask it again.
+    /// The client must send its request to `leader`. `leader` may be the node that sent this answer, if it has only just begun to lead. The
+    /// client must then ask it again.
     AskLeader {
         leader: NodeId,
         address: String,
     },
-    /// The node was admitted: sign a certificate for its key with these times.
+    /// The node was admitted: sign a certificate for its key, using the time stamp in the `Admission`.
     Joined(Admission),
     Reported {
         leader: NodeId,
@@ -214,20 +217,20 @@ pub enum Answer {
         /// The tasks that the reporting node must run or stop.
         orders: Box<Orders>,
         authorities: Authorities,
-        /// The reported Raft seat, if it has left the group: the node must give it up.
+        /// The Raft seat that the node reported, if that seat is no longer in the group. The node must then give the seat up.
         leave_seat: Option<MemberId>,
-        /// The leader cannot connect to the node. So the node must open connections to the managers, over which they can send their
-        /// requests.
+        /// The leader cannot connect to the node. The node must therefore connect to the managers, which then send their requests over
+        /// these connections.
         calls_back: bool,
         log: LogFacts,
     },
-    /// A member that knows no leader answers a node's report with this: the newest known address of each member. Any member also gives this
-    /// answer, without addresses, to a report from a leader.
+    /// A member that knows no leader sends this in reply to a node's report. It contains the newest known address of each member. If the
+    /// reporting node is itself a leader, it always gets this answer, but without addresses.
     Leaderless {
         members: Vec<Peer>,
         log: LogFacts,
     },
-    /// What applying those modules would change, and the script's error if there is one.
+    /// What applying the modules in `Request::Plan` would change, and the script's error if there is one.
     Planned {
         changes: Vec<PlannedChange>,
         users: Vec<UserChange>,
@@ -269,11 +272,11 @@ pub enum Answer {
 /// Where a node can get an image without a registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ImageSources {
-    /// Other nodes that may have it, with their addresses.
+    /// Other nodes that may have the image, with their addresses.
     pub nodes: Vec<(NodeId, String)>,
-    /// Whether `nodes` has all nodes with the image. If not, it has only managers, which can name further nodes.
+    /// Whether `nodes` lists all nodes that have the image. If not, it lists only managers, which can name further nodes.
     pub is_complete: bool,
-    /// A person has pushed the image, so no registry has it. Only managers know this.
+    /// A user has pushed the image, so no registry has it. Only managers know this.
     pub is_pushed: bool,
 }
 
@@ -305,7 +308,7 @@ pub enum Written {
         token: String,
     },
     Existed(bool),
-    /// Sign the certificate with this time.
+    /// The driver must now sign the administrator's certificate, using `stamp_ms` as the time of issue.
     AdminIssued {
         name: String,
         stamp_ms: u64,
@@ -318,7 +321,8 @@ pub struct Admission {
     pub cluster: ClusterId,
     pub cluster_name: String,
     pub public_key: Vec<u8>,
-    /// The time stamp of the entry: two certificates made from it are identical, byte for byte.
+    /// The time stamp of the log entry that admitted the node. The certificate's times come from this stamp, so a repeated request gets an
+    /// identical certificate.
     pub stamp_ms: u64,
     pub ca: Vec<u8>,
     pub managers: Vec<Peer>,
@@ -338,7 +342,7 @@ pub enum View {
     Tokens(Vec<TokenRecord>),
     Events(Vec<Event>),
     Member(MemberView),
-    /// `None`: the cluster keeps no list before its upgrade is finished.
+    /// `None`: the cluster keeps no list of administrators yet, because its upgrade is not finished.
     Admins(Option<Admins>),
     Secrets(Vec<SecretView>),
 }
@@ -347,7 +351,7 @@ pub enum View {
 pub struct SecretView {
     pub name: String,
     pub changed_ms: u64,
-    /// The services that name it, as their own project calls them.
+    /// The services that use the secret, by their short names within the project.
     pub used_by: Vec<String>,
 }
 
@@ -364,7 +368,7 @@ pub struct StatusView {
     pub events: Vec<Event>,
     pub term: u64,
     pub problems: Vec<String>,
-    /// Information for people that is not a problem.
+    /// Information for users that is not a problem.
     pub notes: Vec<String>,
     pub answered_by: NodeId,
     pub voters: Vec<MemberId>,
@@ -373,9 +377,9 @@ pub struct StatusView {
     /// The first project comes first.
     pub projects: Vec<ProjectView>,
     pub rotation: Option<RotationView>,
-    /// The nodes whose clocks are wrong, as the leader measures it.
+    /// The nodes whose clocks are wrong, according to the leader's measurements.
     pub wrong_clocks: Vec<WrongClock>,
-    /// Which users the tasks of each node run as, as far as this leader knows.
+    /// For each node, the Unix users that its tasks run as, as far as this leader knows.
     pub task_users: BTreeMap<NodeId, TaskUsers>,
     /// The live nodes that this leader cannot connect to, each with the reason.
     pub unreachable: BTreeMap<NodeId, String>,
@@ -397,7 +401,7 @@ pub struct WrongClock {
     pub ahead_ms: i64,
 }
 
-/// One CA that is replacing another.
+/// The progress of a CA replacement.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RotationView {
     pub stage: Stage,
@@ -408,7 +412,7 @@ pub struct RotationView {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ProjectView {
     pub project: Project,
-    /// Version of the modules in force, and of those whose `configure` was last applied; 0: none.
+    /// The version of the active modules. `applied` is the version whose `configure` was last applied. In both fields, 0 means none.
     pub version: u64,
     pub applied: u64,
     /// Why the script's newest run failed; empty if it did not.
@@ -420,7 +424,8 @@ pub struct ProjectView {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ServiceView {
     pub record: ServiceRecord,
-    /// Copies wanted now (a number set by hand overrides the spec's; `every-node` counts nodes).
+    /// The number of copies wanted now. A number set by hand overrides the one in the spec. For `every-node`, this is the number of
+    /// eligible nodes.
     pub desired: u32,
     pub tasks: Vec<TaskRecord>,
     /// Why copies are missing, one sentence each.
@@ -434,7 +439,7 @@ pub struct PlannedChange {
     pub sign: char,
     /// e.g. `service web`.
     pub subject: String,
-    /// What changes, for a person: `replicas 2 -> 3`.
+    /// What changes, for the user: `replicas 2 -> 3`.
     pub detail: String,
 }
 
@@ -443,9 +448,9 @@ pub struct PlannedChange {
 pub struct UserChange {
     /// e.g. `service web`.
     pub subject: String,
-    /// What changes, and after which step, as text for people.
+    /// What changes, and after which step, as text for the user.
     pub detail: String,
-    /// Files that the service's declaration names. Its new user may be unable to use them.
+    /// The files mentioned in the service's declaration. The new Unix user may be unable to access them.
     pub paths: Vec<String>,
 }
 
@@ -465,7 +470,7 @@ pub struct MemberView {
     pub kinds_allowed: u32,
 }
 
-/// A launch for the provider driver. For the same operation the request is always the same, whichever leader repeats it.
+/// Asks the provider driver to launch a machine. For the same operation the request is always the same, whichever leader repeats it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct LaunchRequest {
     pub operation: OperationId,
@@ -475,7 +480,7 @@ pub struct LaunchRequest {
     pub ca: Vec<u8>,
     /// The launch token `DISCO1-…`. It is derived from the keyring, valid for one join, and never logged.
     pub token: String,
-    /// Addresses of managers that the new node may ask.
+    /// Addresses of managers that the new node can contact to join.
     pub seeds: Vec<String>,
     pub parameters: alloc::collections::BTreeMap<String, String>,
 }

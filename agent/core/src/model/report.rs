@@ -1,4 +1,5 @@
-//! What a node tells the leader about itself and its tasks, where it sends this report, and what the answers say about the log.
+//! The report that a node sends to the leader about itself and its tasks. Also defines the addresses to which the report goes, and what the
+//! answers say about the Raft log.
 
 use super::{
     authority::CertificateStatus,
@@ -22,22 +23,23 @@ pub struct Report {
     pub member: Option<MemberId>,
     /// Every task on the node, in its current state.
     pub tasks: Vec<TaskSeen>,
-    /// How long the node waited for the answers to its last reports, in milliseconds; `None` before the first answer.
+    /// A moving average of how long the node waited for its reports to be answered, in milliseconds; `None` before the first answer.
     pub round_trip_ms: Option<u32>,
     pub certificate_status: CertificateStatus,
-    /// What the node's wall clock shows; 0: an older build does not send it.
+    /// What the node's wall clock shows. Older builds do not send this field, in which case it is 0.
     pub wall_ms: u64,
     pub task_users: TaskUsers,
-    /// The rule of the machine's time zone (see `Zone::parse`); empty: UTC.
+    /// The rule of the machine's time zone (see `Zone::parse`). An empty string means UTC.
     pub time_zone: String,
-    /// The name in the node's configuration; empty: an older build does not send it.
+    /// The name in the node's configuration. Older builds do not send this field, in which case it is empty.
     pub name: String,
     pub labels: BTreeMap<String, String>,
-    /// Addresses of managers to which the node has just failed to send this report. The driver fills this.
+    /// Addresses of managers to which the node has just failed to send this report. The driver fills this in.
     pub unreached: Vec<String>,
-    /// The highest log index that the node has applied or has got orders for; 0: an older build does not send it.
+    /// The highest log index that the node has applied, or for which it has received orders. Older builds do not send this field, in which
+    /// case it is 0.
     pub applied: u64,
-    /// The node leads, and only asks whether the cluster has continued without it.
+    /// True if the sender is a leader. It sends the report only to find out whether the cluster has continued without it.
     pub leads: bool,
     /// Another node has just refused this report with the code `DOUBLED`. The driver sets this.
     pub doubled: bool,
@@ -46,7 +48,7 @@ pub struct Report {
 /// A report is refused with this code if a second process may be running with the same node id.
 pub const DOUBLED: &str = "doubled";
 
-/// A log entry. Positions compare as in a Raft election: first by term, then by index.
+/// The position of a log entry. Positions compare as in a Raft election: first by term, then by index.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct LogPosition {
     #[n(0)]
@@ -55,10 +57,10 @@ pub struct LogPosition {
     pub index: u64,
 }
 
-/// What a member says about its log when it answers a report. An older build sends nothing, which gives the default.
+/// What a member says about its log when it answers a report. An older build sends nothing, in which case the default is used.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct LogFacts {
-    /// Each recovery raises it.
+    /// How many times the cluster has been recovered after losing a majority of its managers.
     #[n(0)]
     pub epoch: u32,
     #[n(1)]
@@ -71,8 +73,8 @@ pub struct LogFacts {
     pub leads: bool,
 }
 
-/// The address of a manager, and the id of that node if it is known. Many nodes have a certificate of the cluster, so the node that
-/// answers at the address is trusted only if it has this id.
+/// The address of a manager, and the id of that node if it is known. Every node has a certificate from the cluster's CA, so a certificate
+/// alone does not prove that a node is the intended manager. The node that answers at the address is trusted only if it has this id.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ManagerAddress {
     pub node: Option<NodeId>,

@@ -17,7 +17,7 @@ pub struct ModuleSet {
     pub version: u64,
     #[n(1)]
     pub pushed_ms: u64,
-    /// The source of each module, by its path inside the folder. The script begins with `cluster.js`.
+    /// The source of each module, by its path inside the folder. The entry point is `cluster.js`.
     #[n(2)]
     pub files: BTreeMap<String, String>,
 }
@@ -28,7 +28,7 @@ pub struct ScriptRecord {
     /// Newest last, at most `limits::MODULE_SETS_KEPT`.
     #[n(0)]
     pub sets: VecDeque<ModuleSet>,
-    /// The version in force; 0: none.
+    /// The version of the active modules; 0: none.
     #[n(1)]
     pub version: u64,
     /// The version whose `configure` was last applied, and the digest of what it declared.
@@ -65,7 +65,7 @@ impl ScriptRecord {
     }
 }
 
-/// What a project's `configure` declared. The daemon records the calls of `configure` without carrying them out.
+/// What a project's `configure` declared. The daemon records the calls that `configure` makes, without carrying them out.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Declaration {
     #[n(0)]
@@ -82,7 +82,7 @@ pub struct Declaration {
 }
 
 impl Declaration {
-    /// The kind that a command has if it contains this declaration.
+    /// Returns the kind of a log command that contains this declaration.
     pub fn kind(&self) -> u32 {
         let SettingsChange { notify, certificates, dns, .. } = &self.settings;
         let is_new = self.backups.is_some() || notify.is_some() || certificates.is_some() || dns.is_some();
@@ -96,19 +96,20 @@ impl Declaration {
         containers.filter_map(|container| Some((&container.image.name, container.image.digest?)))
     }
 
-    /// The images that `disco apply` makes of files and folders beside cluster.js, as cluster.js names them.
+    /// The images that `disco apply` builds from files and folders beside cluster.js. The names are as written in cluster.js.
     pub fn local_images(&self) -> BTreeSet<String> {
         let names = self.services.values().filter_map(|spec| Some(&spec.container.as_ref()?.image.name));
         names.filter(|name| name.starts_with("./")).cloned().collect()
     }
 
-    /// The files and folders beside cluster.js whose content the declaration lacks, as cluster.js names them.
+    /// The local files and folders (those beside cluster.js) whose content the declaration lacks. The names are as written in cluster.js.
     pub fn missing_files(&self) -> BTreeSet<String> {
         let containers = self.services.values().filter_map(|spec| spec.container.as_ref());
         containers.flat_map(|container| container.missing_files()).map(String::from).collect()
     }
 
-    /// The same declaration with full names, as the state of `project` contains them. Services get the leases that their volumes need.
+    /// Converts the names in this declaration to full names, which include the name of `project`. Also sets the lease of each service that
+    /// has a volume with the `on_loss` option.
     pub fn with_full_names(self, project: &Project) -> Declaration {
         let services = self.services.into_iter().map(|(name, mut spec)| {
             if let (Some(container), Some(backups)) = (&mut spec.container, &self.backups) {
@@ -161,16 +162,16 @@ pub struct ScriptCall {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct KnownImages {
     pub by_name: BTreeMap<String, Digest>,
-    /// The same modules are in force already, so the names stand for the same images as before.
+    /// True if these modules were applied before. The image names must then resolve to the same images as before.
     pub stay: bool,
-    /// The images that people have pushed, by their full names. No registry is asked for them.
+    /// The images that users have pushed, by their full names. No registry is asked for them.
     pub pushed: BTreeMap<String, Digest>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hook {
-    /// Runs init() and configure(), and records their calls without carrying them out. The report contains `ScriptReport::declared` and the
-    /// registrations.
+    /// Runs init() and configure(), and records the calls that they make without carrying those out. The report contains
+    /// `ScriptReport::declared` and the registrations.
     Configure,
     Leader,
     Follower,
@@ -189,7 +190,7 @@ pub enum Hook {
 pub struct ScriptReport {
     pub declared: Option<Declaration>,
     pub registrations: Vec<Registration>,
-    /// Numbers of the `every` timers whose `stop()` was called: they end with this call.
+    /// Numbers of the `every` timers that the script has stopped with `stop()`. They do not fire again after this call.
     pub stopped: Vec<u32>,
     /// JSON (or, for `eval`, a printed form).
     pub value: String,

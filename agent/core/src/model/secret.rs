@@ -1,4 +1,4 @@
-//! Secrets: values that people set with `disco secret set`. Only tasks that name a secret get it.
+//! Secrets: values that users set with `disco secret set`. A task gets only the secrets that its spec refers to.
 //!
 //! Each secret belongs to one project. The log and the replicated state contain secrets in encrypted form only (`logic/seal.rs`).
 //! The leader decrypts those that a node's tasks need, and sends them together with the node's orders.
@@ -8,10 +8,11 @@ use alloc::{collections::BTreeMap, format, string::String, vec::Vec};
 use core::fmt;
 use minicbor::{Decode, Encode};
 
-/// A secret with this prefix in its name is the login for a registry of images: `registry/ghcr.io`. Its value is `USER:PASSWORD`.
+/// A secret with this prefix in its name is the login for an image registry, for example `registry/ghcr.io`. Its value is `USER:PASSWORD`.
 pub const REGISTRY: &str = "registry/";
 /// The name of the secret that encrypts the cluster's own backups; it belongs to the first project. A backup contains the secrets of all
-/// projects, so no script may use this key. The space in the name ensures that.
+/// projects, so no script may use this key. The name contains a space, which `is_secret_name` does not allow, so a script cannot refer to
+/// it.
 pub const BACKUP_KEY: &str = "disco backup";
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -39,7 +40,7 @@ impl SecretName {
     }
 }
 
-/// Whether a secret may have this name. People type such a name into a shell without quotes.
+/// Whether a secret may have this name. Only characters that need no quotes in a shell are allowed.
 pub fn is_secret_name(name: &str) -> bool {
     let plain = |c: char| c.is_ascii_alphanumeric() || "-_.:/".contains(c);
     !name.is_empty() && name.len() <= NAME_BYTES_MAX && !name.starts_with('-') && name.chars().all(plain)
@@ -79,13 +80,13 @@ impl fmt::Debug for SecretValue {
 /// The secrets that the tasks of one node need.
 pub type NodeSecrets = BTreeMap<SecretName, SecretValue>;
 
-/// The secrets that one task names, without the project.
+/// The secrets that one task uses, by their names within its project.
 pub type TaskSecrets = BTreeMap<String, SecretValue>;
 
-/// Selects the secrets that a service's tasks need. `service`: its full name.
+/// Selects the secrets that a service's tasks need. `service` is the service's full name.
 ///
 /// # Errors
-/// Why its tasks cannot start, as text for people.
+/// Returns a message for the user that explains why the tasks cannot start.
 pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result<TaskSecrets, String> {
     let project = Project::of(service);
     let mut secrets = TaskSecrets::new();
@@ -104,7 +105,7 @@ pub fn of_task(service: &str, spec: &ServiceSpec, known: &NodeSecrets) -> Result
     Ok(secrets)
 }
 
-/// The command of a service, with the values of the secrets in it.
+/// Returns the service's command with the secrets' values filled in.
 pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     let mut command = spec.command.clone();
     for (at, name) in spec.command_secrets.iter().flatten() {
@@ -115,7 +116,8 @@ pub fn command_of(spec: &ServiceSpec, secrets: &TaskSecrets) -> Vec<String> {
     command
 }
 
-/// The login that a project uses for a registry: its own, or else that of the first project. `host`: as `Image::registry` returns it.
+/// The login that a project uses for a registry: its own, or else that of the first project. `host` has the form that `Image::registry`
+/// returns.
 pub fn login<'a, T>(secrets: &'a BTreeMap<SecretName, T>, project: &Project, host: &str) -> Option<(&'a SecretName, &'a T)> {
     let name = format!("{REGISTRY}{host}");
     let of = |project: &Project| secrets.get_key_value(&SecretName::new(project.clone(), &name));

@@ -1,4 +1,5 @@
-//! Tests the cluster's own backup on a cluster of one node: when it goes to the bucket, who gets it, and which cluster takes it.
+//! Tests the backup of the cluster's state, on a cluster of one node: when it is uploaded to the bucket, which clients may download it, and
+//! into which clusters it can be restored.
 
 use crate::world::{PLAIN, World, config, spec};
 use disco_core::logic::{replica::Config, state::ClusterBackup};
@@ -30,18 +31,18 @@ fn using(secret: &str) -> ServiceSpec {
     ServiceSpec { env_secrets: Some(BTreeMap::from([("PASSWORD".into(), secret.into())])), ..spec("a", 1) }
 }
 
-/// A cluster with a service, its secret and a key, and its backup.
+/// Sets up a cluster with a service, a secret and a key-value pair. Returns the cluster and its backup.
 fn backed_up() -> (World, SecretValue) {
     let mut world = World::new();
     ["db", BACKUP_KEY].iter().for_each(|name| set(&mut world, name));
     world.set("web", using("db"));
     world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"v".into() }));
     world.advance(2_000);
-    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("the cluster has a passphrase") };
+    let Answer::Backup(backup) = ask(&mut world, Request::Backup { index: 0 }) else { panic!("expected a backup: the passphrase is set") };
     (world, backup.content)
 }
 
-/// A new cluster with another key for secrets.
+/// A new cluster whose key for secrets differs from the key of the cluster that `backed_up` returns.
 fn new_cluster() -> World {
     let config = config(true);
     let config = Config { keyring: config.keyring.clone().map(|keyring| Keyring { secrets_key: vec![4; 32], ..keyring }), ..config };
@@ -62,7 +63,7 @@ fn a_new_cluster_takes_a_backup_once_and_its_versions_go_on() {
     assert_eq!(restore(&mut world, content.as_bytes()), "done");
     world.advance(2_000);
     assert_eq!(world.secrets.values().map(|secrets| secrets["db"].as_text()).collect::<Vec<_>>(), [Some(PLAIN)]);
-    let View::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("the answer is a key") };
+    let View::Kv { version, .. } = world.read(Query::KvGet("k".into())) else { panic!("expected a key-value answer") };
     let written = world.ask(Principal::Admin, Op::Command(Command::KvSet { key: "k".into(), value: b"new".into() }));
     assert!(version > 0 && matches!(written, Answer::Written { index, .. } if index > version), "{written:?}");
 
@@ -117,7 +118,7 @@ fn the_backup_goes_to_the_bucket_every_night_and_a_failure_is_a_problem() {
     world.advance(2_000);
     assert!(world.uploads.is_empty() && world.status(Query::Status).notes[0].contains("`disco backup FILE`"));
 
-    // Lets time pass, and answers the upload. Returns whether there was one.
+    // Lets time pass, and answers the upload with `outcome`. Returns whether the leader has started an upload.
     let upload = |world: &mut World, after_ms: u64, outcome: Result<(), &str>| {
         world.now.mono += after_ms;
         world.now.wall += after_ms;

@@ -1,4 +1,4 @@
-//! Tests how a cluster of one node orders and renews certificates. The tests play the certificate authority.
+//! Tests how a cluster of one node orders and renews certificates. The tests act as the certificate authority.
 
 use crate::world::{PLAIN, World, spec};
 use disco_core::model::{
@@ -27,13 +27,13 @@ fn key(name: &str) -> SecretValue {
 }
 
 impl World {
-    /// Lets hours pass at once.
+    /// Moves the clocks forward by `ms` in one step, and then lets the node run for a second.
     fn skip(&mut self, ms: u64) {
         (self.now.mono, self.now.wall) = (self.now.mono + ms, self.now.wall + ms);
         self.advance(1_000);
     }
 
-    /// The step that the leader wants to make now: the name, and the order's URL if there is one.
+    /// The leader's pending request to the authority: the domain name, and the URL of the order if an order exists.
     fn step(&self) -> Option<(&str, Option<&str>)> {
         self.certificate_call.as_ref().map(|(_, call)| match call {
             CertificateCall::MakeAccount => ("", None),
@@ -57,13 +57,13 @@ impl World {
         self.status(Query::Status).certificates
     }
 
-    /// Answers all steps of an order until there is a certificate with this life.
+    /// Answers all steps of an order, until the cluster has a certificate that is valid for `life_ms`.
     fn issue(&mut self, url: &str, life_ms: u64) {
         let authority = CertificateAuthority::lets_encrypt().url;
         self.certified(Certified::Ordered { authority, url: url.into(), key: key(url) });
         self.certified(Certified::Ready);
         let Some((_, CertificateCall::Continue { key: Some(sent), .. })) = &self.certificate_call else {
-            panic!("the order can be finalized: {:?}", self.certificate_call)
+            panic!("expected a call that finalizes the order: {:?}", self.certificate_call)
         };
         assert_eq!(*sent, key(url), "the certificate gets the key that belongs to its order");
         let from_ms = self.now.wall;
@@ -71,7 +71,7 @@ impl World {
     }
 }
 
-/// A cluster with an account and a public service. The leader is about to order its first certificate.
+/// A cluster that has a public service, and an account with the authority. The leader is about to order its first certificate.
 fn world(names: &[&str]) -> World {
     let mut world = World::new();
     world.has_secrets = true;
@@ -90,7 +90,7 @@ fn a_public_name_gets_a_certificate_and_a_new_one_after_two_thirds_of_its_life()
     let view = world.certificates().remove(0);
     assert_eq!((view.state, view.problem, world.step()), (CertificateState::Valid, None, None));
     world.skip(HOUR_MS * 3 / 2);
-    assert_eq!(world.step(), None, "half of its life is too early");
+    assert_eq!(world.step(), None, "a certificate must not be renewed after only half of its life");
     world.skip(HOUR_MS / 2);
     assert_eq!(world.step(), Some((NAME, None)));
     world.issue("second", 3 * HOUR_MS);
@@ -126,7 +126,7 @@ fn a_name_that_does_not_lead_here_is_reported_and_costs_no_order() {
     assert_eq!(status.certificates[0].problem.as_deref(), Some("set an A record"));
     assert_eq!(status.problems, ["no new certificate for example.org: set an A record"]);
     let failing = status.events.iter().filter(|event| event.name == "certificate.failing").count();
-    assert_eq!(failing, 1, "the same problem is reported once");
+    assert_eq!(failing, 1, "the same problem must be reported only once");
     world.advance(120_000);
     world.issue("first", 90 * 24 * HOUR_MS);
     assert!(world.status(Query::Status).problems.is_empty());
@@ -138,13 +138,13 @@ fn each_failed_order_makes_the_next_one_wait_longer() {
     for wait_ms in ORDER_WAITS_MS {
         world.certified(Certified::Refused { why: "no".into(), wait_ms: None });
         world.skip(wait_ms - 5_000);
-        assert_eq!(world.step(), None, "{wait_ms} ms have not passed");
+        assert_eq!(world.step(), None, "no order may begin before {wait_ms} ms have passed");
         world.advance(5_000);
-        assert_eq!(world.step(), Some((NAME, None)), "{wait_ms} ms have passed");
+        assert_eq!(world.step(), Some((NAME, None)), "an order must begin after {wait_ms} ms");
     }
     world.certified(Certified::Refused { why: "no".into(), wait_ms: Some(24 * HOUR_MS) });
     world.skip(23 * HOUR_MS);
-    assert_eq!(world.step(), None, "the authority wants us to wait for a day");
+    assert_eq!(world.step(), None, "the leader must wait for a day if the authority asks for that");
 }
 
 #[test]
@@ -159,7 +159,7 @@ fn an_authority_never_issues_more_than_two_certificates_a_week_for_a_name() {
     }
     assert_eq!(world.step(), None);
     world.skip(7 * HOUR_MS);
-    assert_eq!(world.step(), None, "it may have issued two certificates, although none has arrived");
+    assert_eq!(world.step(), None, "no new order: the authority may have issued two certificates, although none has arrived");
 
     let certificates = Some(CertificateAuthority::new("staging", None));
     world.ask(Principal::Admin, Op::Command(Command::Configure(SettingsChange { certificates, ..SettingsChange::default() })));
@@ -209,11 +209,11 @@ fn a_certificate_from_a_secret_is_used_and_none_is_ordered() {
     world.certified(Certified::Unusable { source, why: "it has no private key".into() });
     assert_eq!(problem(&mut world), "the secret `site` cannot be used: it has no private key");
     let view = world.certificates().remove(0);
-    assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "the old one is still served, and the new one is read once");
+    assert_eq!((view.state, world.step()), (CertificateState::Valid, None), "keep the old certificate, and do not read the secret again");
 
     let source = set(&mut world, "third");
     world.certified(brought(source));
     assert!(world.status(Query::Status).problems.is_empty());
     world.skip(75 * 24 * HOUR_MS);
-    assert!(world.status(Query::Status).problems[0].contains("set a new one"), "it ends in two weeks");
+    assert!(world.status(Query::Status).problems[0].contains("set a new one"), "the certificate expires in two weeks");
 }

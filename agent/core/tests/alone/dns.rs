@@ -1,4 +1,4 @@
-//! Tests how the leader sets the DNS records of public names. The tests play the provider.
+//! Tests how the leader sets the DNS records of public names. The tests act as the DNS provider.
 
 use crate::world::{World, spec};
 use disco_core::model::{
@@ -26,7 +26,7 @@ impl World {
         self.advance(1_000);
     }
 
-    /// Answers the leader's call, and returns it.
+    /// Answers the leader's pending call, and returns the name and the addresses in that call.
     fn dns_answers(&mut self, outcome: Result<(), &str>) -> (String, Vec<IpAddr>) {
         let (id, DnsCall { name, addresses, .. }) = self.dns_call.take().expect("the leader sets records");
         let outcome = outcome.map_err(str::to_owned);
@@ -45,28 +45,28 @@ fn public_names_get_the_addresses_of_the_nodes_and_lose_them_with_their_service(
     let mut world = World::new();
     world.set("web", public(&["a.org", "b.org"]));
     world.advance(1_000);
-    assert!(world.dns_call.is_none(), "people set the records");
+    assert!(world.dns_call.is_none(), "by default, the user sets the records by hand");
     world.choose_dns(DnsProvider::Route53);
     let set = [world.dns_answers(Ok(())), world.dns_answers(Ok(()))];
     assert_eq!(set, ["a.org", "b.org"].map(|name| (name.to_owned(), HERE.to_vec())));
-    assert!(world.dns_call.is_none(), "nothing has changed");
+    assert!(world.dns_call.is_none(), "no DNS call may follow while nothing changes");
 
     world.set("web", public(&["a.org"]));
     world.advance(1_000);
     assert_eq!(world.dns_answers(Ok(())), ("b.org".to_owned(), Vec::new()));
-    assert!(world.dns_call.is_none(), "the records are removed once");
+    assert!(world.dns_call.is_none(), "the records must be removed only once");
 
-    // A new leader cannot know whether the last one has finished.
+    // A new leader sets the records again, because it cannot know whether the previous leader finished setting them.
     let mut world = world.restart();
     world.advance(5_000);
     assert_eq!(world.dns_answers(Ok(())), ("a.org".to_owned(), HERE.to_vec()));
     assert!(world.dns_call.is_none());
     world.choose_dns(DnsProvider::Script);
-    assert_eq!(world.dns_answers(Ok(())).0, "a.org", "another provider does not have the records");
+    assert_eq!(world.dns_answers(Ok(())).0, "a.org", "the records must be set again with the new provider");
     world.choose_dns(DnsProvider::People);
     world.set("web", spec("a", 1));
     world.advance(1_000);
-    assert!(world.dns_call.is_none(), "the records belong to people again");
+    assert!(world.dns_call.is_none(), "the user manages the records by hand again");
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn a_name_that_fails_is_reported_waits_longer_each_time_and_does_not_stop_the_ot
     for wait_ms in [2_000, 4_000, 8_000] {
         world.advance(wait_ms);
         assert_eq!(world.dns_answers(Err("no zone")).0, "a.org");
-        assert!(world.dns_call.is_none(), "the next try comes later");
+        assert!(world.dns_call.is_none(), "the retry must wait");
     }
     world.advance(120_000);
     world.dns_answers(Ok(()));

@@ -28,7 +28,7 @@ fn registering(mut report: ScriptReport, kinds: &[RegistrationKind]) -> ScriptRe
     report
 }
 
-/// A cluster with modules in force: `configure` returned `report`, and `leader` succeeded.
+/// A cluster that has loaded a script: the script's `configure` hook has returned `report`, and its `leader` hook has succeeded.
 fn loaded(report: ScriptReport) -> World {
     load(World::new(), report)
 }
@@ -59,7 +59,7 @@ fn fired(world: &World) -> Option<(u32, String)> {
 fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     let mut world = World::new();
     world.advance(5_000);
-    assert_eq!(world.hook(), None, "no modules were applied yet");
+    assert_eq!(world.hook(), None, "no hook may run before modules are applied");
     push(&mut world, "one");
     assert_eq!(world.hook(), Some(Hook::Configure));
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
@@ -79,7 +79,7 @@ fn pushed_modules_are_configured_once_and_their_declaration_is_applied() {
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 2))])));
     world.advance(120_000);
-    assert_eq!(world.hook(), None, "`leader` does not run again for the same modules");
+    assert_eq!(world.hook(), None, "`leader` must not run again for the same modules");
 }
 
 #[test]
@@ -125,7 +125,7 @@ fn a_script_that_throws_changes_nothing_and_is_called_again_later() {
     assert_eq!(world.hook(), Some(Hook::Configure), "the hook is repeated after the back-off");
     world.answer(Ok(declares(&[("web", ServiceSpec::default())])));
     assert!(world.replica.state().script.error.contains("`command`"), "{}", world.replica.state().script.error);
-    assert_eq!(world.programs(), ["a"], "no part of the failed run was applied");
+    assert_eq!(world.programs(), ["a"], "no part of a failed run may be applied");
 
     let answer = world.ask(Principal::Admin, Op::Command(Command::ModulesRollback));
     assert!(matches!(answer, Answer::Written { .. }), "{answer:?}");
@@ -148,7 +148,7 @@ fn a_declaration_that_is_too_large_for_the_log_is_refused_once() {
     let error = world.replica.state().script.error.clone();
     assert!(error.contains("bytes, but at most 262144 are allowed"), "{error}");
     world.advance(600_000);
-    assert_eq!(world.hook(), None, "the same declaration is not sent again");
+    assert_eq!(world.hook(), None, "the same declaration must not be sent again");
     push(&mut world, "two");
     world.answer(Ok(declares(&[("web", spec("a", 1))])));
     assert_eq!((world.replica.state().script.error.as_str(), world.programs()), ("", vec!["a"]));
@@ -186,7 +186,7 @@ fn timers_events_and_keys_call_the_registered_functions() {
             world.answer(Ok(ScriptReport::default()));
         }
     }
-    let started = seen.iter().find(|(number, _)| *number == 1).expect("an event tells that the task started");
+    let started = seen.iter().find(|(number, _)| *number == 1).expect("there is a `task.started` event");
     assert!(started.1.contains("\"name\":\"task.started\"") && started.1.contains("web.1"), "{}", started.1);
 }
 
@@ -240,7 +240,7 @@ fn options_of_the_script_replace_earlier_ones() {
     };
     let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
     world.answer(Ok(report(5)));
-    let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     let first = PlannedChange { sign: '~', subject: "cluster".into(), detail: "managers 3 -> 5".into() };
     assert_eq!(changes.first(), Some(&first));
 
@@ -272,7 +272,7 @@ fn a_plan_names_the_services_whose_user_changes_and_the_files_that_they_name() {
     );
     let ticket = world.send(Request::Plan { project: Project::FIRST, modules: Some(modules("one")) });
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, users, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     let expected = UserChange {
         subject: "service web".into(),
         detail: "runs as the node's own user on n1, and as user 70002 after `disco bootstrap`".into(),
@@ -294,7 +294,7 @@ fn a_plan_shows_each_difference_and_changes_nothing() {
     let mut report = declares(&[("web", changed), ("cron", spec("c", 1))]);
     report.declared.as_mut().expect("just made").keys.insert("greeting".into(), "hi".into());
     world.answer(Ok(report));
-    let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("the plan is answered") };
+    let Some(Answer::Planned { changes, error, .. }) = world.answers.remove(&ticket) else { panic!("expected a plan") };
     assert_eq!(error, "");
     let line = |sign, subject: &str, detail: &str| PlannedChange { sign, subject: subject.into(), detail: detail.into() };
     let expected = [
@@ -334,7 +334,7 @@ fn requests_of_people_do_not_wait_for_a_running_hook() {
     world.answer(Ok(declares(&[])));
     assert!(matches!(world.answers.remove(&second), Some(Answer::Planned { .. })));
     world.advance(5_000);
-    assert_eq!(world.hook(), None, "the hook is still running");
+    assert_eq!(world.hook(), None, "the timer must not fire while its function is still running");
 }
 
 #[test]

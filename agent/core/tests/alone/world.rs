@@ -20,7 +20,7 @@ use disco_core::model::{
 };
 use std::collections::{BTreeMap, VecDeque};
 
-/// The beginning of each secret in these tests. It must never be on the disk or in the `Debug` output of an effect.
+/// The prefix of each secret in these tests. This text must never appear on the disk or in the `Debug` output of an effect.
 pub const PLAIN: &str = "hunter2";
 
 pub struct World {
@@ -34,28 +34,28 @@ pub struct World {
     /// All running tasks, including those that the daemon has not found yet.
     pub running: BTreeMap<TaskNumber, TaskOrder>,
     pub started: u32,
-    /// The secrets with which each task was started last.
+    /// The secrets that each task was last started with.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
-    /// A secret was set: from now on, check that it is not shown.
+    /// True once a secret was set. From then on, every effect and every write to the disk is checked for `PLAIN`.
     pub has_secrets: bool,
     /// The images that were fetched, each with the login for its registry.
     pub logins: Vec<(String, Option<SecretValue>)>,
     /// The images that the node must have.
     pub images: Vec<Image>,
-    /// A program that ends at once, and its exit code.
+    /// The name of a program that exits as soon as it starts, and its exit code.
     pub broken: Option<(&'static str, i32)>,
-    /// Script calls that wait for a result. `ended` counts how often executors were ended.
+    /// Script calls that wait for a result. `ended` counts how many times the replica has asked to end the processes that run scripts.
     pub calls: VecDeque<(u64, ScriptCall)>,
     pub ended: u32,
-    /// The last step towards a certificate that waits for a result.
+    /// The pending request to the certificate authority.
     pub certificate_call: Option<(u64, CertificateCall)>,
-    /// The records that the leader wants to set, until there is a result.
+    /// The pending request to set DNS records.
     pub dns_call: Option<(u64, DnsCall)>,
-    /// The uploads of the cluster's backup that wait for a result, each with its folder in the bucket.
+    /// Pending uploads of the cluster's backup, each with its folder in the bucket.
     pub uploads: Vec<(u64, String)>,
     /// The node's orders, as stored in the data directory.
     pub assignment: Option<Orders>,
-    /// The managers that the last report tries, in this order.
+    /// The managers that the node's last report was addressed to, in the order in which they would be tried.
     pub tried: Vec<ManagerAddress>,
 }
 
@@ -95,7 +95,7 @@ impl World {
         World::start(Restored::default(), true, Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
     }
 
-    /// A node on a machine that an earlier release has installed.
+    /// A node on a machine that was set up by an earlier release of Disco.
     pub fn from_earlier_release() -> World {
         let config = Config { task_users: TaskUsers::Former, ..config(true) };
         World::boot(config, Restored::default(), Now { mono: 1000, wall: 1_000_000 }, BTreeMap::new())
@@ -160,7 +160,7 @@ impl World {
 
     pub fn drain(&mut self) {
         while let Some(effect) = self.replica.poll_effect() {
-            assert!(!self.has_secrets || !format!("{effect:?}").contains(PLAIN), "a secret is shown: {effect:?}");
+            assert!(!self.has_secrets || !format!("{effect:?}").contains(PLAIN), "an effect leaks a secret: {effect:?}");
             match effect {
                 Effect::Persist { number, batch } => {
                     self.write(batch);
@@ -175,18 +175,18 @@ impl World {
                 Effect::Images(images) => self.images = images,
                 Effect::Certify { id, call } => {
                     let other = self.certificate_call.replace((id, call));
-                    assert!(other.is_none(), "two steps towards certificates are under way: {other:?}");
+                    assert!(other.is_none(), "only one certificate call may be pending: {other:?}");
                 }
                 Effect::SetDns { id, call } => {
                     let other = self.dns_call.replace((id, call));
-                    assert!(other.is_none(), "the records of two names are set at a time: {other:?}");
+                    assert!(other.is_none(), "only one DNS call may be pending: {other:?}");
                 }
                 Effect::UploadBackup { id, backup } => self.uploads.push((id, backup.0.folder.path)),
                 Effect::Task(call) => self.run(call),
                 Effect::Script { id, call } => {
                     assert!(
                         self.calls.iter().all(|(_, other)| other.project != call.project),
-                        "a project's script runs one call at a time"
+                        "a project's script must run only one call at a time"
                     );
                     self.calls.push_back((id, call));
                 }
@@ -244,7 +244,7 @@ impl World {
     pub fn write(&mut self, batch: Batch) {
         let written = batch.entries.iter().map(|entry| &entry.bytes).chain(batch.snapshot.iter().map(|snapshot| &*snapshot.data));
         for bytes in written.filter(|_| self.has_secrets) {
-            assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret is written to the disk in plain text");
+            assert!(!bytes.windows(PLAIN.len()).any(|part| part == PLAIN.as_bytes()), "a secret was written to the disk in plain text");
         }
         if let Some(Seat::Take(member)) = batch.seat {
             self.disk = Restored { member: Some(member), ..Restored::default() };

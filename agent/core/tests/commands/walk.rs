@@ -1,5 +1,5 @@
-//! Makes a random log that uses every command. It takes the samples in random order and replaces their names with those that exist in the
-//! state at that moment. So most commands are carried out, and some are refused.
+//! Makes a random log that uses every command. It takes the sample commands in random order. In each sample, it replaces the names of
+//! nodes, services and so on with names that exist in the state at that moment. So most commands succeed, and some are refused.
 
 use crate::samples::{name, samples, values};
 use disco_core::{
@@ -37,7 +37,7 @@ pub enum Entry {
 pub struct Walk {
     pub genesis: Vec<u8>,
     pub steps: Vec<Step>,
-    /// How often each command was carried out and not refused.
+    /// How many times each command succeeded, that is, was not refused.
     pub carried_out: BTreeMap<&'static str, usize>,
 }
 
@@ -63,7 +63,7 @@ pub fn walk(length: usize) -> Walk {
         let entry = match walker.below(20) {
             0 => walker.members(),
             _ => {
-                // Draw four commands, and take the command that was carried out least often so far. So every command is carried out at
+                // Draw four commands, and take the one that has been carried out least often. This way, every command is carried out at
                 // least once, even if it is often refused.
                 let four = [(); 4].map(|()| walker.below(choices.len()));
                 let (name, shapes) = &choices[four.into_iter().min_by_key(|at| walk.carried_out[choices[*at].0]).expect("four")];
@@ -102,7 +102,8 @@ fn joiner(id: u64) -> Joiner {
 }
 
 impl Walker {
-    /// A random number below `bound`. The numbers are the same in every run (Knuth's constants for a linear congruential generator).
+    /// A random number below `bound`. The sequence is the same in every run: it comes from a linear congruential generator with Knuth's
+    /// constants.
     fn below(&mut self, bound: usize) -> usize {
         self.random = self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
         (self.random >> 33) as usize % bound.max(1)
@@ -127,8 +128,8 @@ impl Walker {
             1 => self.state.stamp_ms - 500,
             _ => self.state.stamp_ms + self.below(3_000) as u64,
         };
-        // Some requests are repeated, some are so old that their answers are forgotten, and there are more clients than the
-        // state remembers.
+        // Choose request ids that cover three cases: repeated requests, requests so old that the state has forgotten their answers, and
+        // more clients than the state remembers.
         let request = match self.below(4) {
             0 => Some(RequestId { client: self.below(2_000) as u64, sequence: self.below(3) as u64 }),
             1 => Some(RequestId { client: 1, sequence: (self.index / 3).saturating_sub(self.below(12) as u64) }),
@@ -206,7 +207,7 @@ impl Walker {
             Command::InstanceSet { id, desired } => {
                 let known = self.state.instances.values().map(|i| i.id.clone().unwrap_or_else(|| i.pending_name())).collect();
                 *id = self.pick(known, "none".into());
-                // Most machines must stay, so most terminations become `Running`.
+                // Change most terminations to `Running`, so that enough machines remain for the other commands.
                 if *desired == InstanceDesired::Terminated && !one_in(3) {
                     *desired = InstanceDesired::Running;
                 }
@@ -266,7 +267,8 @@ impl Walker {
             Command::TaskStop(task) | Command::TaskForget(task) => *task = self.task(),
             Command::TaskSeen { node, tasks } => {
                 tasks[0].number = self.task();
-                // Only tasks that were to stop and have ended can be forgotten.
+                // `TaskForget` succeeds only for a task that is no longer wanted and has ended. To make that common, frequently report an
+                // unwanted task as ended.
                 let stopping: Vec<TaskNumber> = self.state.tasks.values().filter(|t| !t.wanted).map(|t| t.number).collect();
                 if !stopping.is_empty() && one_in(2) {
                     (tasks[0].number, tasks[0].state) = (stopping[number % stopping.len()], TaskState::Exited);

@@ -1,4 +1,4 @@
-//! Tests how many machines the plan keeps: which machines it launches, replaces and ends, and which it must never end.
+//! Tests how many machines the leader's plan keeps: which machines it launches, replaces and terminates, and which it must never terminate.
 
 use super::*;
 
@@ -6,7 +6,7 @@ const MACHINE: [(u64, NodeState, Option<u64>); 3] = [(1, READY, Some(1)), (2, RE
 const HOUR_MS: u64 = 3_600_000;
 
 impl Play {
-    /// The machines that the plan ends, and why.
+    /// The machines that the plan terminates, each with the reason.
     pub fn ends(&self) -> Vec<(String, EndReason)> {
         let name = |operation: &OperationId| self.state.instances[operation].id.clone().unwrap_or_default();
         let end = |d: Decision| match d {
@@ -26,7 +26,7 @@ fn three() -> Play {
     play(&MACHINE, &[1, 2, 3], &[])
 }
 
-/// Adds a node that a person started: no provider made its machine.
+/// Adds a node that a user started by hand, on a machine that does not come from a provider.
 fn join_by_hand(play: &mut Play, id: u64, state: NodeState, admitted: Role) {
     let record = NodeRecord { admitted, instance: None, since_ms: NOW.wall - 1_000, ..node(id, state, None) };
     play.state.nodes.insert(NodeId(id), record);
@@ -43,7 +43,7 @@ fn a_join_never_ends_a_machine() {
             join_by_hand(&mut play, id, state, role);
             assert_eq!(play.ends(), [], "{role:?} {id}");
             let news = |d: &Decision| matches!(d, Decision::Propose(Command::NodeState { .. }));
-            assert!(!play.decide().iter().any(news), "the plan changes no node's state");
+            assert!(!play.decide().iter().any(news), "the plan must not change any node's state");
         }
         play.state.desired_nodes = 2;
         assert_eq!(play.ends(), [("i-3".into(), EndReason::TooMany)], "only the surplus machine ends");
@@ -62,7 +62,7 @@ fn a_node_started_by_hand_counts_from_ready_until_it_is_lost_for_long() {
     join_by_hand(&mut play, 4, NodeState::Joining, Role::Worker);
     play.observed = Observed::new(NOW.mono);
     play.observed.described(&[], &[], NOW.mono);
-    assert_eq!(play.launches(), 1, "a node that has not reported does not count");
+    assert_eq!(play.launches(), 1, "a node that has not reported must not count");
     let mut state = |state, since_ms| {
         let fourth = play.state.nodes.get_mut(&NodeId(4)).expect("node 4 joined");
         (fourth.state, fourth.since_ms) = (state, since_ms);
@@ -111,7 +111,7 @@ fn missing_machines_are_launched_up_to_the_limits() {
 fn machines_that_are_lost_for_long_are_replaced_one_at_a_time() {
     let five = [MACHINE[0], MACHINE[1], MACHINE[2], (4, LOST, Some(4)), (5, LOST, Some(5))];
     let lost = || play(&five, &[1, 2, 3, 4, 5], &[]);
-    assert_eq!(lost().ends(), [("i-4".into(), EndReason::Lost)], "not both");
+    assert_eq!(lost().ends(), [("i-4".into(), EndReason::Lost)], "only one of the two lost machines is replaced");
 
     let ends = |change: &dyn Fn(&mut Play)| {
         let mut play = lost();
@@ -131,7 +131,7 @@ fn machines_that_are_lost_for_long_are_replaced_one_at_a_time() {
         (third.node, third.launched_ms) = (None, NOW.wall);
         p.state.nodes.remove(&NodeId(3));
     };
-    assert_eq!(ends(&coming), [], "the node of a launched machine has not joined yet");
+    assert_eq!(ends(&coming), [], "no machine may be replaced while a launched one has yet to join");
 }
 
 #[test]
@@ -141,7 +141,7 @@ fn refused_launches_are_retried_one_at_a_time_with_growing_pauses() {
     let mut waits = Vec::new();
     for round in 1..=12 {
         let now = round * 1_000_000;
-        // Three launches that were under way at the same time count as one refusal.
+        // Refuse three launches that were under way at the same time. Together they must count as one refusal.
         (0..3).for_each(|_| play.observed.launch_refused("the limit of vCPUs is reached".into(), now - 500, now));
         let may = |seconds: &u64| play.observed.may_launch(now + seconds * 1_000);
         waits.push((0..1_000).find(may).expect("the launch is tried again"));
@@ -188,7 +188,8 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     assert_eq!(larger(true).decide(), []);
     assert_eq!(larger(false).decide(), std::slice::from_ref(&seat), "the provider confirms the memory size");
 
-    // One voter is lost for good. Nodes 4 and 5 could take its seat. Node 4 reports that it has more memory, but no provider confirms that.
+    // Now mark one voter as permanently lost, so that node 4 or node 5 could take its seat. Node 4 reports more memory than node 5, but no
+    // provider confirms this report.
     let mut play = larger(true);
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };
     play.state.nodes.insert(NodeId(5), fifth);
@@ -201,6 +202,6 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
         play.with_plan_input(sees).contains(&seat)
     };
     play.observed.watch(&play.state, NOW.mono);
-    assert!(!takes(&play, NOW.mono), "node 5 joined earlier");
+    assert!(!takes(&play, NOW.mono), "node 5 must be preferred, because it joined earlier");
     assert!(takes(&play, NOW.mono + 600_000), "node 4 has reported the same size for ten minutes");
 }

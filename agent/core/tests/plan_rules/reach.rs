@@ -1,4 +1,4 @@
-//! Tests what the plan does with nodes that the leader cannot call.
+//! Tests what the leader's plan does with nodes that the leader cannot connect to.
 
 use crate::*;
 use disco_core::model::{
@@ -9,7 +9,7 @@ use disco_core::model::{
 };
 
 impl Play {
-    /// The leader has failed to call the node for this long, although the node sends messages.
+    /// Records that the leader's attempts to connect to the node have failed for `for_ms`, although messages from the node still arrive.
     fn hide(&mut self, id: u64, for_ms: u64) {
         self.hide_behind(Obstacle::NoConnection, id, for_ms);
     }
@@ -53,7 +53,7 @@ fn an_unreachable_node_gets_no_seat_and_blocks_no_other_node() {
 fn an_unreachable_voter_is_replaced_after_a_while_like_a_lost_one() {
     let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, Some(4))], &[1, 2, 3], &[4]);
     play.hide(3, 20_000);
-    assert!(!play.changes_voters(), "it may soon be reachable again");
+    assert!(!play.changes_voters(), "the voter must stay, because it may soon be reachable again");
     play.hide(3, 31_000);
     assert!(!play.changes_voters(), "the time counts from the leader's first failed call");
     play.observed = Observed::new(0);

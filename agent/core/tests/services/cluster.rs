@@ -1,5 +1,5 @@
-//! A replicated state without Raft, network or real clocks, for tests of services. It applies the commands of the tests, and those that the
-//! plan proposes.
+//! A cluster for tests of services: only the replicated state, without Raft, network or real clocks. It applies commands from two sources:
+//! the tests and the leader's plan.
 
 use disco_core::logic::{
     clock::ClusterClock,
@@ -123,7 +123,7 @@ impl Cluster {
         let commands: Vec<Command> = decisions.filter(is_tested).collect();
         for command in commands.clone() {
             let outcome = self.apply(command.clone());
-            assert_eq!(outcome, Outcome::Done, "the state refuses a planned command: {command:?}");
+            assert_eq!(outcome, Outcome::Done, "the state refused a planned command: {command:?}");
         }
         commands
     }
@@ -137,7 +137,7 @@ impl Cluster {
             .collect()
     }
 
-    /// Applies a report about the task from its node.
+    /// Simulates the task's node reporting the task's state.
     pub fn report(&mut self, number: TaskNumber, state: TaskState, restarts: u32, error: &str) {
         let Some(node) = self.state.tasks.get(&number).map(|t| t.node) else { return };
         let exit = (!error.is_empty()).then_some(Exit::Code(1));
@@ -145,7 +145,8 @@ impl Cluster {
         self.apply(Command::TaskSeen { node, tasks: vec![seen] });
     }
 
-    /// Carries out the orders of all nodes that are not lost: wanted tasks run, unless their program is `broken`, and other tasks end.
+    /// Simulates the nodes that are not lost. They report wanted tasks as running and all other tasks as ended. A wanted task whose program
+    /// is called `broken` is reported as failing.
     pub fn run_orders(&mut self) {
         let here = |t: &&TaskRecord| self.state.nodes.get(&t.node).is_some_and(|n| n.state != NodeState::Lost);
         let tasks: Vec<TaskRecord> = self.state.tasks.values().filter(here).cloned().collect();
@@ -160,7 +161,7 @@ impl Cluster {
         }
     }
 
-    /// The leader's clock follows the newest entry again, as after `ClockSetBack`.
+    /// Resets the leader's clock to the time stamp of the newest log entry, as the leader does after `ClockSetBack`.
     pub fn forget_clock(&mut self) {
         self.clock = ClusterClock::new(self.index, self.state.stamp_ms, self.now.mono);
     }
@@ -188,7 +189,7 @@ impl Cluster {
         }
     }
 
-    /// A new leader begins, whose clock is ahead by `ahead_ms`.
+    /// Simulates a change of leader. The new leader's clock is ahead by `ahead_ms`.
     pub fn change_leader(&mut self, ahead_ms: u64) {
         self.now.wall += ahead_ms;
         self.observed = Observed::new(self.now.mono);
@@ -198,7 +199,7 @@ impl Cluster {
         &self.state.services[name]
     }
 
-    /// Wanted tasks as `node:program`, by task number.
+    /// The service's wanted tasks as `node:program`, sorted by task number.
     pub fn tasks(&self, name: &str) -> Vec<String> {
         let program = |t: &TaskRecord| self.state.services[name].specs[&t.version].command[0].clone();
         self.state.tasks_of(name).filter(|t| t.wanted).map(|t| format!("{}:{}", t.node.0, program(t))).collect()

@@ -1,4 +1,4 @@
-//! Tests copies of volumes: when they are made, where they are, and how a copy takes the place of a lost volume.
+//! Tests backup copies of volumes: when they are made, where they are stored, and how a lost volume is restored from a copy.
 
 use crate::{
     cluster::Cluster,
@@ -37,7 +37,7 @@ fn fail(cluster: &mut Cluster, repository: u64, is_full: bool) {
     cluster.apply(Command::Volume(CopyFailed { repository, volume: None, why: "no luck".into(), is_full }));
 }
 
-/// Completes the copies that the plan begins now. Returns the names of their volumes.
+/// Reports success for every copy that the plan currently asks for. Returns the names of the copied volumes.
 pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     let mut names = Vec::new();
     for call in cluster.calls() {
@@ -48,7 +48,7 @@ pub fn complete(cluster: &mut Cluster) -> Vec<String> {
     names
 }
 
-/// The hours of the day in UTC at which copies are made, within the next days.
+/// Lets `days` pass. Returns the hour of the day (UTC) of each copy that was made in that time.
 fn hours_of_copies(cluster: &mut Cluster, days: u64) -> Vec<u64> {
     let mut hours = Vec::new();
     for _ in 0..days * 24 * 60 {
@@ -64,7 +64,7 @@ fn every(every_ms: Option<u64>) -> Cluster {
     declared(Backups { volumes: [("data".into(), Backup { every_ms, ..NIGHTLY.clone() })].into(), ..Backups::default() }, "volume data")
 }
 
-/// cluster.js has these options, and `disco plan` shows them under `subject`.
+/// A cluster whose cluster.js declares these backup options. Also checks that `disco plan` lists the change under the heading `subject`.
 pub fn declared(backups: Backups, subject: &str) -> Cluster {
     let mut cluster = with_db();
     let project = Project::FIRST;
@@ -88,7 +88,7 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
     assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(2)));
     let why = "the disk is full";
     cluster.apply(Command::Volume(CopyFailed { repository: 2, volume: None, why: why.into(), is_full: false }));
-    assert_eq!(cluster.plan(), [], "the next try comes later");
+    assert_eq!(cluster.plan(), [], "the retry must wait");
     cluster.advance(3_600_000);
     assert_eq!(cluster.plan(), copied());
     let now = cluster.state.stamp_ms;
@@ -106,10 +106,11 @@ fn a_volume_is_copied_unasked_once_a_night_to_another_node() {
 fn copies_count_from_three_at_night_in_the_zone_of_the_node() {
     assert_eq!(hours_of_copies(&mut with_db(), 2), [3, 3]);
     assert_eq!(hours_of_copies(&mut every(Some(6 * HOUR_MS)), 1), [3, 9, 15, 21]);
-    // Summer time begins or ends on the first Saturday of 1970, the third day.
+    // In the second rule, daylight saving time begins on the third simulated day (the first Saturday of 1970). In the third rule, it ends
+    // on that day.
     for (rule, hours) in [("JST-9", [18; 4]), ("A-1B,M1.1.6,M9.1.0", [2, 2, 1, 1]), ("A-1B,M9.1.0,M1.1.6/3", [1, 1, 2, 2])] {
         let mut cluster = with_db();
-        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "n2 has no volume");
+        assert_eq!(cluster.state.zone_change(NodeId(2), rule), None, "a node without volumes needs no zone");
         cluster.apply(cluster.state.zone_change(NodeId(1), rule).expect("the zone is new"));
         assert_eq!(cluster.state.zone_change(NodeId(1), rule), None);
         assert_eq!(hours_of_copies(&mut cluster, 4), hours, "{rule}");
@@ -131,7 +132,7 @@ fn a_volume_without_backup_or_without_a_second_disk_is_no_problem() {
     alone.add(2);
     assert_eq!(alone.plan(), copied());
     alone.forget_clock();
-    assert_eq!(alone.problems(), ["volume data has no copy"], "even for a leader that has just started");
+    assert_eq!(alone.problems(), ["volume data has no copy"], "even a new leader must report this");
     complete(&mut alone);
     assert_eq!((alone.problems(), alone.notes()), (vec![], vec![]));
 }
@@ -285,19 +286,19 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     let change = |cluster: &mut Cluster, change: VolumeChange| cluster.apply(Command::Volume(change));
     change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
     let from = |node| FromCopy { name: "data".into(), node: NodeId(node), repository: 2, import: 7, at_ms: None };
-    assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "there is no copy yet");
+    assert!(matches!(change(&mut cluster, from(3)), Outcome::Refused { .. }), "must be refused until a copy exists");
     change(&mut cluster, Copied { repository: 2, copy: copy(5) });
     cluster.mark_lost(1);
-    assert!(matches!(change(&mut cluster, from(1)), Outcome::Refused { .. }), "the node is lost");
+    assert!(matches!(change(&mut cluster, from(1)), Outcome::Refused { .. }), "must be refused for a lost node");
     assert_eq!(change(&mut cluster, from(3)), Outcome::Done);
     cluster.plan();
     assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: 3 }]);
-    assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the copy is not complete yet");
+    assert_eq!(cluster.state.volume("data").map(|volume| volume.number), Some(1), "the old volume must stay until it is restored");
     change(&mut cluster, Filled(3));
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.node), cluster.tasks("db")), (Some(NodeId(3)), vec!["3:a".into()]));
 
-    // The lost node returns. Its data stays, however long it takes until a person deletes it.
+    // Bring the lost node back. The old volume's data must stay on that node indefinitely, until a user deletes it.
     bring_back(&mut cluster, 1);
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["3:a"]);

@@ -1,4 +1,4 @@
-//! Tests the rules for images that people push: what a name stands for, what managers keep, and which nodes have an image.
+//! Tests the rules for images that users push: how names are normalized, which images the managers keep, and which nodes have an image.
 
 use crate::cluster::Cluster;
 use disco_core::logic::state::Outcome;
@@ -96,9 +96,9 @@ fn files_from_beside_the_script_stay_as_long_as_kept_modules_or_services_name_th
     };
     cluster.apply(modules(Some(OLD)));
     cluster.apply(modules(Some(NEW)));
-    assert_eq!(kept(&cluster), [OLD, NEW], "the person may return to the earlier modules");
+    assert_eq!(kept(&cluster), [OLD, NEW], "the user may roll back to the earlier modules");
     for _ in 0..MODULE_SETS_KEPT {
-        // Each of these is a new version, because the one before it differs.
+        // Alternate between two sets of modules, because a set creates a new version only if it differs from the previous set.
         cluster.apply(modules(None));
         cluster.apply(modules(Some(NEW)));
     }
@@ -126,7 +126,7 @@ fn a_changed_folder_does_not_change_the_service_whose_volume_it_has_filled() {
         declaration
     };
     cluster.set("db", declared(Some(OLD)).services.remove("db").expect("it is there"));
-    assert_eq!(keep(&cluster, Some(NEW)), declared(Some(NEW)), "there is no volume yet, so it begins with the newer content");
+    assert_eq!(keep(&cluster, Some(NEW)), declared(Some(NEW)), "the volume does not exist yet, so it will get the new content");
     cluster.settle();
     assert!(cluster.state.volume("data").is_some());
     for content in [Some(NEW), None] {
@@ -158,19 +158,19 @@ fn a_node_asks_only_nodes_that_have_the_image() {
         nodes.sort_unstable();
         nodes
     };
-    assert_eq!(nodes_with_image(&cluster, false, 9), [0; 0], "no task runs yet");
+    assert_eq!(nodes_with_image(&cluster, false, 9), [0; 0], "no node can have the image before a task runs");
     cluster.settle();
     let mut runs: Vec<u64> = cluster.state.tasks.values().map(|task| task.node.0).collect();
     runs.sort_unstable();
     assert_eq!((runs.len(), nodes_with_image(&cluster, false, 9)), (2, runs.clone()));
-    assert_eq!(nodes_with_image(&cluster, false, runs[0]), runs[1..], "a node does not ask itself");
+    assert_eq!(nodes_with_image(&cluster, false, runs[0]), runs[1..], "a node must not ask itself");
 
     let mut all = [&runs[..], &[1, 2]].concat();
     all.sort_unstable();
     all.dedup();
     assert_eq!(nodes_with_image(&cluster, true, 9), all, "managers also have pushed images");
     cluster.state.nodes.get_mut(&NodeId(all[0])).expect("the node exists").state = NodeState::Lost;
-    assert_eq!(nodes_with_image(&cluster, true, 9), all[1..], "a lost node is not asked");
+    assert_eq!(nodes_with_image(&cluster, true, 9), all[1..], "a lost node must not be asked");
     let task = *cluster.state.tasks.keys().next().expect("two tasks run");
     cluster.report(task, TaskState::Running, 0, "");
     assert!(cluster.state.nodes_with_image(NEW, false, NodeId(9)).is_empty());

@@ -4,6 +4,7 @@ mod after;
 mod cluster;
 mod copies;
 mod disks;
+mod healthy;
 mod images;
 mod links;
 mod losses;

@@ -10,7 +10,7 @@ use disco_core::model::{
     task::TaskState,
 };
 
-/// Three nodes that run version `old` of a service with three copies.
+/// A cluster of three nodes in which the service `web` is completely rolled out with the spec `old`.
 fn running(old: ServiceSpec) -> Cluster {
     let mut cluster = Cluster::new(3);
     cluster.set("web", old);
@@ -45,7 +45,7 @@ fn start_first_keeps_all_copies_and_adds_one() {
         cluster.plan();
         seen.push((count(&cluster, "a"), count(&cluster, "b")));
         let up = cluster.state.tasks_of("web").filter(|t| t.wanted && t.seen.state == TaskState::Running).count();
-        assert!(up >= 3, "at least three copies run: {seen:?}");
+        assert!(up >= 3, "at least three copies must run: {seen:?}");
         cluster.run_orders();
     }
     seen.dedup();
@@ -65,7 +65,7 @@ fn a_copy_in_the_network_of_its_node_stops_before_the_next_one_starts() {
     cluster.set("web", in_network("b"));
     for _ in 0..20 {
         cluster.plan();
-        assert!(cluster.state.tasks_of("web").count() <= 1, "both would open the same port");
+        assert!(cluster.state.tasks_of("web").count() <= 1, "two tasks must not overlap, because both would open the same port");
         cluster.run_orders();
     }
     assert_eq!((count(&cluster, "a"), count(&cluster, "b")), (0, 1));
@@ -111,7 +111,7 @@ fn a_fixed_port_is_freed_before_the_new_copy_takes_it() {
 
 #[test]
 fn a_container_with_a_public_port_starts_first_on_another_node_if_one_is_free() {
-    // How many copies run at least during the update.
+    // `fewest` is the smallest number of copies that run at any time during the update.
     for (copies, udp, fewest) in [(1, false, 1), (2, false, 2), (3, false, 2), (1, true, 0)] {
         let on_port = |program: &str| {
             let container = Some(Box::new(ContainerSpec::new(Image { name: "page".into(), digest: None })));
@@ -172,7 +172,7 @@ fn a_version_that_keeps_failing_stops_the_rollout_and_the_old_one_is_kept() {
     cluster.mark_lost(1);
     cluster.advance(6_000);
     cluster.settle();
-    assert_eq!((count(&cluster, "a"), cluster.spread("web")[0]), (3, 0), "missing copies run the old version");
+    assert_eq!((count(&cluster, "a"), cluster.spread("web")[0]), (3, 0), "replacements for lost copies must run the old version");
 
     cluster.set("web", spec("c", 3));
     cluster.settle();
@@ -251,7 +251,7 @@ fn a_new_copy_may_fail_a_few_times_before_it_runs() {
     let new = cluster.state.tasks_of("web").find(|task| task.version == 2).expect("the new copy starts first").number;
     for restarts in 1..5 {
         cluster.report(new, TaskState::Starting, restarts, "exit code 1");
-        assert_eq!(cluster.plan(), [], "a few failures do not end the update");
+        assert_eq!(cluster.plan(), [], "a few failures must not end the update");
     }
     cluster.settle();
     assert_eq!((count(&cluster, "b"), &cluster.service("web").roll), (1, &Rollout::Done));
@@ -269,7 +269,7 @@ fn a_failed_update_is_rolled_back_if_its_options_say_so() {
     let why = service.went_back.clone().expect("the reason stays");
     assert!(why.contains("did not stay up: exit code 1"), "{why}");
     cluster.set("web", spec("c", 3));
-    assert_eq!(cluster.service("web").went_back, None, "the reason does not apply to another version");
+    assert_eq!(cluster.service("web").went_back, None, "a new version clears the reason");
 }
 
 #[test]
@@ -285,7 +285,7 @@ fn a_first_version_that_fails_is_restarted_without_end() {
     assert_eq!(cluster.service("web").roll, Rollout::Done, "the roll-out is done once the tasks run");
 }
 
-/// An update with a deadline of ten seconds, for whose copies no node has room.
+/// A cluster with a blocked update: no node has enough memory for the new copies. The update has a deadline of ten seconds.
 fn waiting_for_room() -> Cluster {
     let mut cluster = running(ServiceSpec { memory: Some(600 << 20), ..spec("a", 3) });
     let mut new = spec("b", 3);
@@ -298,7 +298,7 @@ fn waiting_for_room() -> Cluster {
 #[test]
 fn a_rollout_that_takes_too_long_fails() {
     let mut cluster = waiting_for_room();
-    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "no node has room for a new copy");
+    assert_eq!(cluster.service("web").roll, Rollout::InProgress, "the update must wait for room for a new copy");
     cluster.advance(10_001);
     cluster.settle();
     assert_eq!(stopped(&cluster), "it was not complete after 10 s: no node has 2 GiB free (most is 1 GiB, on n3)");

@@ -1,4 +1,5 @@
-//! Tests the services that `disco run` makes: each has one task, which runs beside the tasks of another service and never runs twice.
+//! Tests the temporary services that `disco run` derives from a declared service. Each has one task, which runs in addition to the tasks of
+//! the declared service. This task must never be started a second time.
 
 use crate::cluster::{Cluster, spec};
 use disco_core::model::{
@@ -77,7 +78,7 @@ fn a_drain_lets_a_single_task_end_by_itself() {
     cluster.apply(Command::NodeDrain { node, drain: true });
     cluster.settle();
     let task = cluster.state.tasks_of(&name).next().expect("it still runs").number;
-    assert_eq!((cluster.tasks(&name).len(), cluster.state.tasks[&task].node), (1, node), "`disco run` is connected to this task");
+    assert_eq!((cluster.tasks(&name).len(), cluster.state.tasks[&task].node), (1, node), "the task must stay: `disco run` is using it");
     cluster.report(task, TaskState::Failed, 0, "ended by signal 9");
     assert_eq!(cluster.plan()[0], Command::ServiceRemove(name));
 }

@@ -53,7 +53,7 @@ fn manual_changes_last_until_the_next_apply_even_of_the_same_modules() {
 
     let sets = cluster.state.script.sets.len();
     cluster.apply(Command::ModulesPut(modules("one")));
-    assert_eq!(cluster.state.script.sets.len(), sets, "equal modules are no new version");
+    assert_eq!(cluster.state.script.sets.len(), sets, "identical modules create no new version");
     declare(&mut cluster, &[("web", spec("a", 2))]);
     assert_eq!(cluster.state.desired(cluster.service("web")), 2);
     assert_eq!(cluster.service("web").version, 1);
@@ -142,7 +142,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
     let seen = |state, restarts| TaskSeen { state, error: "exit code 7".into(), restarts, ..TaskSeen::pending(number) };
     cluster.apply(Command::TaskSeen { node: NodeId(2), tasks: vec![seen(TaskState::Failed, 0)] });
     assert_eq!(cluster.state.tasks[&number].seen.state, TaskState::Running);
-    assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "it runs");
+    assert_eq!(code(&cluster.apply(Command::TaskForget(number))), "stale", "a running task must not be forgotten");
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen(TaskState::Starting, 1)] });
     cluster.run_orders();
     let of = |e: &&disco_core::model::event::Event| e.name.starts_with("task.") || e.name.starts_with("service.");
@@ -163,7 +163,7 @@ fn a_node_reports_only_its_own_tasks_and_their_ends_become_events() {
 /// The number of fields that the state had before there were services.
 const BEFORE_SERVICES: u64 = 22;
 
-/// An old snapshot contains only the first fields of the state, because the last build without services wrote only those.
+/// A snapshot from a build that predates services contains only the first fields of the state.
 #[test]
 fn snapshots_with_and_without_services_are_read_without_loss() {
     let mut cluster = Cluster::new(2);

@@ -1,4 +1,5 @@
-//! Tests services with volumes: where their tasks run, when they must wait, and that only a person gives up data.
+//! Tests services with volumes: where their tasks run, and when the tasks must wait. Also tests that data is removed only at a user's
+//! request.
 
 use crate::cluster::{Cluster, spec};
 use crate::copies::complete;
@@ -20,7 +21,7 @@ use disco_core::{
     },
 };
 
-/// One copy of a program in a container. Names that begin with `/` are folders of the node.
+/// The spec of a container service with one copy and these volumes. Names that begin with `/` are folders of the node.
 pub fn with(program: &str, volumes: &[&str]) -> ServiceSpec {
     let source = |name: &str| if name.starts_with('/') { MountSource::Node(name.into()) } else { MountSource::Volume(name.into()) };
     let mount = |name: &&str| Mount { source: source(name), path: format!("/in/{name}"), read_only: false };
@@ -81,7 +82,7 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     cluster.settle();
     assert_eq!(cluster.tasks("db"), ["1:b"]);
 
-    // The service gets another name.
+    // Rename the service from `db` to `base`.
     cluster.apply(Command::ServiceRemove("db".into()));
     cluster.set("base", with("b", &["data"]));
     let ends = "tasks of a removed service have not ended yet on the nodes with enough room; its volume data is on n1";
@@ -89,7 +90,7 @@ fn only_services_that_share_a_volume_use_it_at_the_same_time() {
     cluster.settle();
     assert_eq!(cluster.tasks("base"), ["1:b"]);
 
-    // Another service takes over the volume.
+    // Let another service take over the volume.
     cluster.set("base", spec("c", 1));
     cluster.set("new", with("d", &["data"]));
     cluster.plan();
@@ -149,7 +150,7 @@ fn commands_that_would_lose_data_are_refused_with_a_hint() {
         assert_eq!(cluster.apply(command.clone()), Outcome::Refused { code, why: why.into() }, "{command:?}");
     }
     cluster.apply(Command::Destroy);
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "a cluster that is being destroyed protects no data");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "volumes must not block the destruction of a cluster");
 }
 
 #[test]
@@ -157,7 +158,7 @@ fn a_volume_that_is_given_up_ends_its_tasks_and_the_next_one_begins_empty() {
     let mut cluster = with_db();
     let volumes = |cluster: &Cluster| cluster.state.orders_of(NodeId(1)).into_iter().map(|order| order.volumes).collect::<Vec<_>>();
     assert_eq!(volumes(&cluster), [[1]]);
-    // The newest version has no volume. But it does not run, and the version before it does.
+    // The newest version has no volume, but it fails to start. So the previous version keeps running and still uses the volume.
     cluster.set("db", spec("broken", 1));
     cluster.settle();
     assert!(matches!(cluster.service("db").roll, Rollout::Stopped(_)) && cluster.tasks("db") == ["1:a"]);
@@ -179,7 +180,7 @@ fn a_lost_manager_with_volumes_stays_until_the_data_is_given_up() {
     cluster.set("cache", with("a", &["more"]));
     cluster.settle();
     let number = cluster.state.volume("more").expect("the volume was created").number;
-    assert!(number > 1 << 20, "the lost managers may have given out the numbers after the last one: {number}");
+    assert!(number > 1 << 20, "numbers that the lost managers may have assigned must be skipped: {number}");
 }
 
 #[test]
@@ -192,7 +193,8 @@ fn a_service_with_a_volume_has_one_copy_and_its_data_is_recorded() {
     cluster.settle();
     assert_eq!((cluster.tasks("web").len(), &cluster.service("web").roll), (1, &Rollout::Done));
 
-    // Several copies use a folder of the node on purpose. A single copy is bound to it.
+    // A service with several copies uses the same folder on several nodes on purpose, so the folder is not recorded as a volume. With a
+    // single copy, the folder is recorded and binds the service to its node.
     cluster.set("files", ServiceSpec { replicas: Replicas::Count(3), ..with("a", &["/mnt"]) });
     cluster.settle();
     assert_eq!((cluster.spread("files"), cluster.state.volume("/mnt")), (vec![1, 1, 1], None));
@@ -218,12 +220,12 @@ fn an_update_stops_a_task_with_a_volume_only_when_its_node_has_the_new_image() {
     };
     let waits = "its node does not have the new image yet";
     assert_eq!(report(TaskState::Running, None), (vec![], waits.into()));
-    assert_eq!(report(TaskState::Running, Some(1)), (vec![], waits.into()), "that was the version before");
+    assert_eq!(report(TaskState::Running, Some(1)), (vec![], waits.into()), "the node has only the previous version's image");
     assert_eq!(report(TaskState::Running, Some(2)).0, [Command::TaskStop(TaskNumber(1))]);
     cluster.settle();
     assert_eq!((cluster.tasks("db"), cluster.state.next_images_of(NodeId(1))), (vec!["1:b".into()], vec![]));
 
-    // A service that is down already does not wait.
+    // If the old task is failing anyway, the update stops it without waiting for the new image.
     cluster.set("db", with("a", &["data"]));
     let seen = TaskSeen { state: TaskState::Starting, restarts: 3, ..TaskSeen::pending(TaskNumber(2)) };
     cluster.apply(Command::TaskSeen { node: NodeId(1), tasks: vec![seen] });
@@ -281,11 +283,11 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     cluster.settle();
     assert_eq!((cluster.state.volume("data").map(|volume| volume.number), given_up(&cluster)), (Some(2), vec![1]));
 
-    // The service has an empty volume now. The person wants the old one.
+    // The service now has a new, empty volume. Ask for the old volume back.
     let why = "there is another volume data, which would be given up".to_owned();
     assert_eq!(change(&mut cluster, restore(1, false)), Outcome::Refused { code: "taken", why });
     assert_eq!(change(&mut cluster, restore(1, true)), Outcome::Done);
-    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task keeps the other data");
+    assert_eq!((cluster.tasks("db").len(), given_up(&cluster)), (0, vec![2]), "no task may keep using the replaced volume");
     cluster.settle();
     let order = cluster.state.orders_of(NodeId(1)).remove(0);
     assert_eq!((cluster.tasks("db"), order.volumes), (vec!["1:a".into()], vec![1]));
@@ -296,7 +298,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
     assert!(matches!(early, Outcome::Refused { code: "stale", .. }), "{early:?}");
     cluster.advance(DAY);
     assert_eq!(cluster.plan(), [Command::Volume(VolumeChange::Delete { number: 2, early: false })]);
-    assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "its node deletes it now");
+    assert!(matches!(change(&mut cluster, restore(2, true)), Outcome::Refused { code: "not_found", .. }), "too late to restore it");
     assert_eq!(complete(&mut cluster), ["data"]);
     assert_eq!(cluster.calls(), [Call::DeleteVolume { node: NodeId(2), name: Some("data".into()), number: 2 }]);
     change(&mut cluster, VolumeChange::Forget(2));
@@ -304,7 +306,7 @@ fn a_given_up_volume_comes_back_with_its_data_within_a_week() {
 
     change(&mut cluster, remove());
     cluster.apply(Command::ServiceRemove("db".into()));
-    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data keeps no node");
+    assert_eq!(cluster.apply(Command::NodeRemove(NodeId(1))), Outcome::Done, "given-up data must not block a node's removal");
 }
 
 #[test]
@@ -325,7 +327,7 @@ fn an_imported_volume_gets_its_name_when_all_data_is_there() {
     assert_eq!(volume, Some((NodeId(2), 2)));
     cluster.set("web", with("a", &["files"]));
     cluster.settle();
-    assert_eq!(cluster.tasks("web"), ["2:a"], "its service runs where the data is");
+    assert_eq!(cluster.tasks("web"), ["2:a"], "the service must run where its data is");
 }
 
 #[test]

@@ -1,7 +1,9 @@
 //! Simulated gRPC calls. Each call has a request and an answer. Both may be lost, and a request may also arrive twice.
 //!
-//! This file also handles answers in the same way as the daemon: a follower that gets `AskLeader` forwards the request to the leader, a
-//! joining node asks the next seed, and a report tries the next manager of its list.
+//! This file also reacts to answers as the daemon does. A follower whose replica answers `AskLeader` forwards the request to the leader. A
+//! joining node that gets no answer asks the next seed. A node whose report gets no answer tries the next manager.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     certificate_status::CertificateFiles,
@@ -28,7 +30,7 @@ const REPORT_TRIES_MAX: usize = 32;
 /// How often `ask` checks whether the answer has arrived.
 const ASKED_EVERY_MS: u64 = 10;
 
-/// The token as the replica gets it from the driver, which has checked that the client has the secret.
+/// Returns the token in the form that the driver passes to the replica after verifying that the client has the secret.
 pub fn shown(secret: &str) -> ShownToken {
     ShownToken::new(secret, token::key_of(secret))
 }
@@ -44,17 +46,17 @@ pub enum Caller {
     Client(usize),
     /// The administrator of the workload.
     Admin,
-    /// A scripted play (`plays.rs`), or the simulated person who repairs the cluster at the end of a history.
+    /// A scripted scenario (`plays.rs`), or the simulated user who repairs the cluster at the end of a history.
     Stage,
-    /// A hook of the script, which ran in this term.
+    /// A script hook, with the term in which it ran.
     Script {
         term: u64,
     },
-    /// A person who runs `disco plan` or `disco eval`.
+    /// A user who runs `disco plan` or `disco eval`.
     Onlooker,
     /// A joining node with a token that expired long ago.
     TooLate,
-    /// One of many clients that write once at the same time, without a retry (`crowd.rs`).
+    /// One of many simultaneous clients, each of which writes once and does not retry (`crowd.rs`).
     Crowd,
     /// A client that asks to join but has no machine, for example a thief that uses another node's token.
     Thief {
@@ -86,14 +88,14 @@ pub enum Caller {
     },
 }
 
-/// A report that tries the managers of a list, one after the other.
+/// A report in progress. The node sends it to one manager after another until one of them answers.
 #[derive(Clone)]
 pub struct Reporting {
     host: usize,
     life: u64,
     report: Report,
     left: Vec<ManagerAddress>,
-    /// The nodes that must prove that they are managers.
+    /// Nodes that may have become managers. Each gets the report only if it proves to be a manager.
     others: Vec<ManagerAddress>,
     /// The managers that were asked. The last one has not answered yet.
     asked: Vec<ManagerAddress>,
@@ -124,7 +126,7 @@ impl Caller {
 }
 
 impl World {
-    /// Makes one attempt. The caller gets an answer, or `None` after `timeout` at the latest.
+    /// Makes one attempt at a call. Within `timeout`, the caller gets either an answer or `None`.
     pub fn call(&mut self, caller: Caller, to: Option<usize>, principal: Principal, body: Rc<Body>, timeout: u64) -> u64 {
         let call = self.id();
         let from = caller.endpoint();
@@ -161,7 +163,7 @@ impl World {
         call
     }
 
-    /// A person sends a request to this machine, or to the leader if `host` is `None`. The simulation runs on until the call ends.
+    /// Sends a user's request to the machine `host`, or to the leader if `host` is `None`. Runs the simulation until the call ends.
     pub fn ask(&mut self, host: Option<usize>, request: Request, patience_ms: u64) -> Option<Answer> {
         let to = host.or_else(|| self.leader());
         self.heard = None;
@@ -189,7 +191,7 @@ impl World {
             let answer = Answer::Refused { code: "removed", why: "the node was removed".into() };
             return self.send_back(host, &Asked { call, from, principal, body, forwarded }, answer);
         }
-        // Check rights like the API's authorizer: refuse unknown nodes, and let only managers assign seats.
+        // Check permissions as the API's authorizer does: refuse unknown nodes, and let only managers assign seats.
         let admitted = match &*body {
             Body::AddMember { from, .. } | Body::RemoveMember { from, .. } => running.knows_as_manager(*from),
             Body::Ask(Request::Report(report)) => running.knows(report.node),
@@ -239,8 +241,8 @@ impl World {
             panic!("violation: n{host} answered ticket {} twice, or without a request: {answer:?}", ticket.0);
         };
         if let (Answer::AskLeader { address, .. }, Body::Ask(request)) = (&answer, &*asked.body) {
-            // Forward a request only once: if two nodes each assume that the other one leads, they would forward it for ever. Reports are
-            // not forwarded, because the reporting node asks the leader itself.
+            // Forward a request only once. Otherwise two nodes that each consider the other the leader would forward it forever. Reports
+            // are never forwarded, because the reporting node asks the leader itself.
             if !asked.forwarded && !matches!(request, Request::Report(_)) {
                 self.counts.add(Count::Forwarded);
                 let to = self.host_at(address);
@@ -307,7 +309,7 @@ impl World {
         }
         let is_starting = self.consensus(host).is_some_and(|consensus| consensus.supported() == Supported::NONE);
         if self.mutant == Some(Mutant::ForgottenVote) && is_starting {
-            // The answers of the other voters would make up for the forgotten vote.
+            // The mutant skips the wait for the other voters, because their answers would hide the effect of the forgotten vote.
             let input = Input::LogSeen(report.node, LogFacts { leads: true, ..LogFacts::default() });
             self.at(self.now, Event::Tell { host, life: Some(life), input });
         }
@@ -333,7 +335,8 @@ impl World {
         let node = self.machines[reporting.host].identity.node;
         // TLS checks the id of the node that answers. So a different node that now has this address gets no report.
         let to = self.host_at(&way.address).filter(|to| way.node.is_none_or(|expected| self.machines[*to].identity.node == expected));
-        let to = to.filter(|to| !reporting.others.contains(&way) || self.machines[*to].disk.keyring.is_some());
+        let must_be_manager = way.node.is_none() || reporting.others.contains(&way);
+        let to = to.filter(|to| !must_be_manager || self.machines[*to].disk.keyring.is_some());
         let body = Rc::new(Body::Ask(Request::Report(reporting.report.clone())));
         reporting.asked.push(way);
         self.call(Caller::Report(Box::new(reporting)), to, Principal::Node(node), body, 1_500);
@@ -366,13 +369,12 @@ impl World {
                 self.report_ends(reporting, Some(input));
             }
             Some(Answer::Leaderless { members, .. }) => {
-                let members: Vec<ManagerAddress> = members.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).collect();
-                let own = self.machines[reporting.host].identity.node;
-                reporting.left.extend(members.iter().filter(|member| member.node != Some(own)).cloned());
+                let other_members = members.iter().filter(|peer| peer.node != reporting.report.node);
+                reporting.left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
                 self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members) });
                 self.report_goes_on(reporting);
             }
-            Some(Answer::Refused { code: "removed", .. }) if is_known => self.report_ends(reporting, Some(Input::Removed)),
+            Some(Answer::Refused { code: "removed", .. }) => self.report_ends(reporting, Some(Input::Removed)),
             Some(Answer::Refused { code: DOUBLED, .. }) => {
                 self.at(self.now, Event::Tell { host, life, input: Input::Doubled(asked) });
                 if !reporting.report.doubled && asked.is_some_and(|node| node != reporting.report.node) {
@@ -405,7 +407,7 @@ impl World {
         self.at(self.now, Event::Tell { host, life: Some(life), input: input.unwrap_or(directed) });
     }
 
-    /// The managers to which the DNS name in each machine's disco.toml leads.
+    /// Simulates a DNS lookup. Each machine's disco.toml contains a DNS name that resolves to the managers.
     pub fn managers_in_dns(&self) -> Vec<ManagerAddress> {
         let managers = self.hosts().into_iter().filter(|host| self.consensus(*host).is_some());
         managers.map(|host| ManagerAddress::unknown(self.machines[host].present_address().clone())).collect()
@@ -415,7 +417,8 @@ impl World {
 
     pub fn try_join(&mut self, host: usize) {
         if self.machines[host].instance.is_none() {
-            // If a person started the machine, DNS keeps its seeds up to date. A launched machine has only the seeds from its launch.
+            // A machine started by a user gets the current seeds from DNS. A machine launched by the cluster has only the seeds that it was
+            // launched with.
             let addresses = self.hosts().into_iter().map(|host| self.machines[host].present_address().clone());
             self.machines[host].identity.seeds = addresses.map(ManagerAddress::unknown).collect();
         } else if self.network.has_moved {
@@ -426,7 +429,7 @@ impl World {
         *tried += 1;
         let tried = *tried;
         let life = machine.life;
-        let seed = machine.identity.seeds.get(tried % machine.identity.seeds.len().max(1)).cloned();
+        let seed = machine.identity.seeds.get((tried - 1) % machine.identity.seeds.len().max(1)).cloned();
         let joiner = self.joiner(host);
         let token = shown(&self.machines[host].identity.secret);
         let to = seed.and_then(|seed| self.host_at(&seed.address));

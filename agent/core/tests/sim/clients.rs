@@ -1,6 +1,8 @@
 //! Simulated clients. Each has one request at a time. It repeats the request with the same id until it gets an answer or gives up.
 //!
 //! The linearizability checker (`linear.rs`) checks the history of their requests and answers.
+//!
+//! A *history* is one run of the simulator, or the record of all requests and answers in that run.
 
 use crate::{
     calls::Caller,
@@ -19,7 +21,7 @@ use disco_core::model::{
 use std::rc::Rc;
 
 pub const TRIES_MAX: u32 = 12;
-/// A client repeats a write only for this long, because the cluster is certain to remember the answer for this time.
+/// A client repeats a write for at most this long, because the cluster is guaranteed to remember its answer to the write for that long.
 const REPEATED_MS_MAX: u64 = ANSWERS_KEPT_MS / 2;
 /// Keys that are written again and again. The last one is sometimes deleted.
 const REGISTERS: [&str; 3] = ["r0", "r1", "r2"];
@@ -62,7 +64,7 @@ impl What {
     }
 }
 
-/// Each value begins with a unique number of eight bytes.
+/// Returns the unique number that is stored in the first eight bytes of each value.
 pub fn number(value: &[u8]) -> u64 {
     value.first_chunk().map_or(u64::MAX, |bytes| u64::from_le_bytes(*bytes))
 }
@@ -114,7 +116,8 @@ impl World {
     fn was_carried_out(&self, pending: &Pending) -> bool {
         let What::Write(value) = &pending.what else { return false };
         let Some(replica) = self.leader().and_then(|leader| self.replica(leader)) else { return false };
-        // Until their upgrade is finished, clusters of earlier releases remember a fixed number of clients.
+        // Return false until the upgrade from an earlier release is finished. Before that, the cluster remembers only a fixed number of
+        // clients, so a crowd of other clients would rightly make it forget this client.
         replica.state().allows(KIND_OF_TIME) && replica.state().kv.get(&pending.key).is_some_and(|record| record.value == *value)
     }
 
@@ -129,7 +132,7 @@ impl World {
     fn begin_request(&mut self, client: usize) {
         let dice = self.rng.below(100);
         let register = self.rng.pick(&REGISTERS).expect("not empty").to_string();
-        // Large values would fill the space for keys and values, so the same keys are written again.
+        // With large values, reuse 40 keys. Otherwise the values would exceed the size limit of the key-value store.
         let own = if self.options.value_bytes > 8 { self.workload.values % 40 } else { self.workload.values };
         let (key, what) = match dice {
             0..40 => (format!("w{own}"), self.new_value()),
@@ -185,7 +188,7 @@ impl World {
                 Some((Act::Read(value.as_deref().map(number)), hint))
             }
             (_, None | Some(Answer::Busy | Answer::Unavailable { .. } | Answer::AskLeader { .. })) => None,
-            (_, Some(other)) => panic!("violation: a client with {} got {other:?}", pending.key),
+            (_, Some(other)) => panic!("violation: a client's request for key {} got {other:?}", pending.key),
         };
         if let Some((act, hint)) = ended {
             if !matches!(pending.what, What::Read { stale: true }) {

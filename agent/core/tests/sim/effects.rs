@@ -1,4 +1,6 @@
 //! The simulated daemon around a replica: passes inputs to the replica and carries out its effects.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     calls::Caller,
@@ -21,7 +23,7 @@ use disco_core::{
 };
 use std::rc::Rc;
 
-/// States are compared at multiples of this log index, because encoding a whole state is slow.
+/// States are compared only at log indexes that are multiples of this number, because encoding a whole state is slow.
 const STATE_EVERY: u64 = 16;
 
 impl World {
@@ -80,7 +82,7 @@ impl World {
                 if let (Some(snapshot), Some(running)) = (&batch.snapshot, self.machines[host].running())
                     && snapshot.reset_log
                 {
-                    // This log never contained the entries that the snapshot replaces, so skip them.
+                    // This node's log never contained the entries that the snapshot covers, so the checkers must skip them.
                     running.watched_applied = running.watched_applied.max(snapshot.index);
                 }
                 self.sees_batch(host, &batch);
@@ -194,7 +196,7 @@ impl World {
             self.note(10, host as u64, || format!("n{host} cannot write to its disk (full: {full})"));
             let why = if full { "no space left on device" } else { "input/output error" };
             self.input(host, Input::StoreFailed { why: why.into() });
-            // The process must have stopped, because otherwise it would confirm data that is not durable.
+            // A process whose store fails must stop. Otherwise it would confirm data that is not durable.
             assert!(!self.is_up(host), "violation: n{host} still runs after its store failed");
             return;
         }
@@ -231,7 +233,7 @@ impl World {
         }
         self.note(12, id, || format!("cloud carries out {call:?}"));
         if self.rng.chance(self.options.cloud_twice) {
-            // The request arrives twice, as if a proxy had repeated it.
+            // Deliver the request twice, as if a proxy had repeated it.
             self.counts.add(Count::CloudCallsTwice);
             self.cloud_does(call.clone());
         }
@@ -284,15 +286,6 @@ impl World {
                 self.terminate_instance(&id)
             }
         }
-    }
-
-    /// Checks that a node gives up its seat before its machine ends.
-    fn check_has_no_seat(&self, id: &str) {
-        let Some(instance) = self.cloud.instances.get(id).filter(|instance| instance.state != InstanceState::Terminated) else { return };
-        let (Some(member), Some((_, voters, _))) = (self.machines[instance.host].disk.durable.member, self.checkers.newest_voters()) else {
-            return;
-        };
-        assert!(!voters.contains(&member), "violation: {id} is terminated while its member {} votes among {voters:?}", member.0);
     }
 
     fn cloud_answers(&mut self, host: usize, life: u64, id: u64, outcome: Provided) {
@@ -441,8 +434,8 @@ impl World {
         }
     }
 
-    /// Passes the entries that were applied since the last call to the checkers, as the disk contains them. (The disk never had the entries
-    /// that a snapshot replaced.)
+    /// Reads the newly applied entries from the node's disk and passes them to the checkers. Entries that the node got only as
+    /// part of a snapshot are not on its disk and are skipped.
     fn see_entries(&mut self, host: usize) {
         let mut new = Vec::new();
         let machine = &self.machines[host];
@@ -482,7 +475,7 @@ impl World {
         self.replica(host)?.consensus()
     }
 
-    /// The machine whose node considers itself the leader. If there are two, the one with the higher term.
+    /// The machine whose node considers itself the leader. If several nodes do, returns the machine with the highest term.
     pub fn leader(&self) -> Option<usize> {
         let term = |host: usize| self.consensus(host).filter(|consensus| consensus.is_leader()).map(Consensus::term);
         let hosts = (0..self.machines.len()).filter(|host| !self.hangs(*host) && !self.old_disks.outcasts.contains(host));

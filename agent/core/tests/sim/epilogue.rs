@@ -1,7 +1,11 @@
-//! The end of a history: one event happens in a cluster at rest, so the exact result of the event is known.
+//! The last phase of a history, called its *ending*. A single event happens in a cluster that is at rest, so the exact result of the event
+//! can be predicted.
 //!
-//! Histories with many faults test that the cluster does nothing wrong. Only a cluster without faults can test that it does nothing
-//! unnecessary.
+//! The phase with many faults tests that the cluster does nothing wrong. The ending also tests that the cluster does nothing unnecessary,
+//! which can be checked only while there are no other faults.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -17,9 +21,9 @@ use disco_core::model::{
     task::TaskNumber,
 };
 
-/// Below `min_nodes`, all tasks must stop or pause within this time.
+/// If the cluster has fewer than `min_nodes` nodes, all tasks must stop or pause within this time.
 const HELD_WITHIN_MS: u64 = 20_000;
-/// How long a daemon is absent: too short for its node to count as lost.
+/// How long a daemon stays stopped. This is too short for its node to count as lost.
 const AWAY_MS: u64 = 1_000;
 
 /// The running tasks of each machine, with their process ids.
@@ -43,8 +47,8 @@ enum Ending {
 
 impl Ending {
     fn draw(world: &mut World) -> Ending {
-        // If an update is blocked, the result of an ending cannot be predicted. A new leader has a different clock and may decide that the
-        // update has timed out. The update may also replace tasks that the ending has stopped.
+        // Some endings need a cluster without blocked updates, because their result cannot be predicted otherwise. A new leader has a
+        // different clock and may decide that the update has timed out. The update may also replace tasks that the ending has stopped.
         let calm = world.options.services && world.workload.blocked == 0;
         if world.options.ending_is_loss {
             return Ending::MajorityLost;
@@ -72,8 +76,8 @@ impl Ending {
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),
             3 if world.options.services => Ending::TooFew(BelowMin::Pause),
-            // After this ending, another node leads. The new leader has a different clock and may decide that an update has timed out. So
-            // this ending needs a history without services.
+            // After this ending, another node leads. The new leader has a different clock and may decide that an update has timed out. This
+            // ending therefore needs a history without services.
             4 if !world.options.services => Ending::Promotion,
             5 => Ending::MajorityLost,
             _ => Ending::Nothing,
@@ -101,9 +105,10 @@ pub fn play_in(world: &mut World) {
     }
 }
 
-/// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and no task may move to another node.
+/// Stops a daemon for a moment. Its tasks must keep running with the same process ids, and must not move to another node.
 fn an_agent_is_away(world: &mut World) {
-    // Skip this ending if there is a surplus machine. That machine is the leader's, and a change of the leader would end it.
+    // Skip this ending if there is a surplus machine. At this point, a surplus machine can only be the leader's own, and the cluster would
+    // terminate it after a change of leader.
     if world.leader().and_then(|leader| world.replica(leader)).is_none_or(|r| r.state().nodes.len() != world.workload.target as usize) {
         return;
     }
@@ -119,7 +124,8 @@ fn an_agent_is_away(world: &mut World) {
     world.counts.add(Count::AgentsAway);
 }
 
-/// Lets a new node join. The node gets missing copies, and the services that run on every node, but no existing task may move to it.
+/// Lets a new node join. The new node gets the copies for which there was no room before, and the services that run on every node. Existing
+/// tasks must not move to the new node.
 fn a_node_comes(world: &mut World) {
     let (before, count) = (placement(world), world.workload.target + 1);
     world.note(51, count.into(), || "a person asks for one more node".into());
@@ -145,7 +151,7 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
         world.run_until(world.now + LOOK_EVERY_MS);
         let running = running(world);
         held = if running.is_empty() && world.workload.admin_is_idle() { held + 1 } else { 0 };
-        assert!(world.now < end, "violation: below min_nodes ({below:?}) and yet {running:?} run");
+        assert!(world.now < end, "violation: tasks {running:?} still run below min_nodes ({below:?})");
     }
     world.workload.admin.todo.push_back(Op::Command(Command::Configure(change(1, BelowMin::Keep))));
     settle(world);

@@ -1,4 +1,7 @@
-//! Guests: machines that join with a token that a person created, and join requests without a machine. Some of them report false data.
+//! Simulates *guests*, which join with a token that a user has created. A guest is either a real machine, or only a join request that has
+//! no machine behind it. Some guests report false data about themselves.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     calls::{Caller, shown},
@@ -16,9 +19,9 @@ use disco_core::model::{
 };
 use std::{collections::VecDeque, rc::Rc};
 
-/// The only label that these tokens let a node choose.
+/// The only label that a guest's token allows the guest to choose.
 pub const OPEN_LABEL: &str = "zone";
-/// The memory in false reports: more than any machine has.
+/// The memory size that a lying node claims. It is more than any machine has.
 pub const CLAIMED_MEMORY: u64 = 1 << 46;
 const TOKEN_TTL_MS: u64 = 3_600_000;
 
@@ -26,9 +29,9 @@ const TOKEN_TTL_MS: u64 = 3_600_000;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lie {
     Memory,
-    /// A label that its token does not allow.
+    /// The node claims a label that its token does not allow.
     Label,
-    /// The instance of another node.
+    /// The node claims to run on the instance of another node.
     Instance,
 }
 
@@ -43,7 +46,7 @@ pub struct Guests {
 #[derive(Clone, Copy)]
 enum Guest {
     Node(Option<Lie>),
-    /// Join requests without a machine, each with its own key. The value is their number.
+    /// Join requests that have no machine behind them, each with its own key. The value says how many requests there are.
     JoinsWithoutMachine(u32),
 }
 
@@ -52,14 +55,14 @@ impl Guests {
         Guests { nodes_left: options.outsiders, ghosts_left: options.ghosts, awaited: VecDeque::new() }
     }
 
-    /// Removes the oldest of these guests, because the administrator gave up the request for their token.
+    /// Removes the oldest waiting guest, because the administrator has stopped retrying the request for that guest's token.
     pub fn given_up(&mut self) {
         self.awaited.pop_front();
     }
 }
 
 impl World {
-    /// Sometimes requests a token for new guests. True if it did.
+    /// Sometimes requests a token for new guests. Returns true if it did.
     pub fn invite(&mut self) -> bool {
         let guests = &self.workload.guests;
         let (nodes, ghosts) = (guests.nodes_left > 0, guests.ghosts_left > 0);
@@ -81,7 +84,7 @@ impl World {
         true
     }
 
-    /// Lets the guests join for whom this token was requested.
+    /// Starts the joins of the guests that were waiting for this token.
     pub fn guest_arrives(&mut self, token: &str) {
         let Some(guest) = self.workload.guests.awaited.pop_front() else { return };
         let secret = token.splitn(3, '-').nth(2).expect("a token has three parts").to_string();
@@ -99,7 +102,7 @@ impl World {
         }
     }
 
-    /// A mutant: after each join, ends the newest machine with a request that no person made.
+    /// A mutant: after each join, terminates the newest machine, although no user has asked for that.
     pub fn ends_the_newest_machine(&mut self) {
         let Some(id) = self.machines.iter().rev().find(|machine| !machine.gone).and_then(|machine| machine.instance.clone()) else {
             return;

@@ -1,6 +1,7 @@
-//! Volumes with `on_loss`: the leases of their tasks, and an ending in which their node is cut off or hangs.
+//! Simulates volumes with the option `on_loss`, whose tasks are allowed to run only while their node has a lease from the leader. This
+//! module also provides a final test phase (an *ending*, see `epilogue.rs`) in which the node with such volumes is cut off or hangs.
 //!
-//! If the cluster restores a volume by itself, no process may use the old one and the new one at the same time.
+//! If the cluster automatically restores a volume on another node, the old volume and the new volume must never be in use at the same time.
 
 use crate::{
     containers::VOLUMES,
@@ -27,31 +28,31 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The script of the ending, and its volumes.
+/// The script that the ending applies, and the volumes that this script uses.
 const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";
 const OWN: [&str; 2] = ["rows", "files"];
-/// This leaves time for several failed attempts.
+/// The time limit for a copy or a restore. It allows for several failed attempts.
 const DONE_WITHIN_MS: u64 = 300_000;
 
 /// A machine's lease, as its runner knows it.
 #[derive(Clone, Copy, Default)]
 pub struct RunnersLease {
-    /// In the world's time.
+    /// When the lease began, in the simulation's exact time.
     since: Option<u64>,
     drift_ppm: i64,
 }
 
-/// The restores of `on_loss`, according to the committed entries.
+/// The restores that `on_loss` has triggered, according to the committed entries.
 #[derive(Default)]
 pub struct Restores {
-    /// For each new volume, the one whose place it takes.
+    /// Maps each new volume to the old volume that it replaces.
     replaces: BTreeMap<u64, u64>,
-    /// The old volumes whose place is taken.
+    /// The old volumes whose replacement is complete. Tasks must not use them any more.
     fenced: BTreeSet<u64>,
 }
 
 impl Restores {
-    /// `present`: the numbers of the volumes after the entry.
+    /// Updates the records after a log entry. `present` has the numbers of the volumes that exist after the entry.
     pub fn changed(&mut self, after: &State, command: &Command, present: &BTreeSet<u64>) {
         for new in after.given_up_volumes() {
             let source = new.copy.as_ref().filter(|source| !source.together.is_empty());
@@ -60,7 +61,7 @@ impl Restores {
         if let Command::Volume(VolumeChange::Filled(_)) = command {
             self.fenced.extend(self.replaces.iter().filter(|(new, _)| present.contains(new)).map(|(_, old)| *old));
         }
-        // A person may bring the old volume back.
+        // Handle the case where a user has brought the old volume back.
         self.replaces.retain(|_, old| !(self.fenced.contains(old) && present.contains(old)));
         self.fenced.retain(|old| !present.contains(old));
     }
@@ -70,7 +71,7 @@ impl Restores {
     }
 }
 
-/// Gives all volumes `on_loss`.
+/// Sets the option `on_loss` on all volumes.
 pub fn declare(declaration: &mut Declaration) {
     let backup = Backup { restore_after_ms: Some(RESTORE_AFTER_MS_MIN), ..NIGHTLY.clone() };
     let volumes = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), backup.clone())).collect();
@@ -84,14 +85,14 @@ impl World {
         self.machines[host].runtime.lease = RunnersLease { since: Some(clock.world_at(since_ms)), drift_ppm: clock.drift_ppm };
     }
 
-    /// When the runner kills the task; `None`: it needs no lease.
+    /// The time at which the runner kills the task because its lease has expired. `None`: the task needs no lease.
     pub fn lease_end(&self, host: usize, order: &TaskOrder) -> Option<u64> {
         let RunnersLease { since, drift_ppm } = self.machines[host].runtime.lease;
         let ms = Lease::of(&order.spec)?.killed_after_ms() as i64 * 1_000_000 / (1_000_000 + drift_ppm);
         Some(since.map_or(0, |since| since + ms as u64))
     }
 
-    /// The runner kills the process if its lease is over, and otherwise looks again later.
+    /// Kills the process if its lease has expired, as the runner does. Otherwise schedules the next check.
     pub fn enforce_lease(&mut self, host: usize, number: TaskNumber, pid: u32) {
         let runtime = &self.machines[host].runtime;
         let order = runtime.records.get(&number).filter(|_| runtime.running.get(&number) == Some(&pid));
@@ -107,7 +108,8 @@ impl World {
         }
     }
 
-    /// A process begins to use its volumes.
+    /// Called when a process begins to use its volumes. Checks that none of these volumes has been replaced by a restored copy. If a volume
+    /// is itself a restored copy, also checks that no process still uses the original.
     pub fn check_one_writer(&self, order: &TaskOrder) {
         let restores = &self.checkers.machines.volumes.restores;
         let old = order.volumes.iter().find(|volume| restores.has_replaced(**volume));
@@ -132,14 +134,14 @@ impl World {
         (0..self.machines.len()).flat_map(on).collect()
     }
 
-    /// The number of the ending's first volume.
+    /// The number of the first volume in `OWN`.
     fn kept_volume(&self) -> Option<u64> {
         Some(self.checkers.machines.state()?.volume(OWN[0])?.number)
     }
 }
 
 pub fn play_in(world: &mut World) {
-    // Earlier faults end within this time. Their end would also end the new fault.
+    // Wait until the timers of earlier network faults have fired. Each timer heals the whole network, so it would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
@@ -152,7 +154,7 @@ pub fn play_in(world: &mut World) {
     let [(holder, _)] = writers[..] else { panic!("violation: {writers:?} write to the volume of a service with one task") };
     let may_go_on = holder != leader || membership(world, leader).voters.len() > 2;
 
-    // The fault is too short to matter, ends at about the time of the restore, or lasts.
+    // Choose one of three durations: too short to matter, about as long as the wait before the restore, or until the restore is done.
     let (low, high) = *world.rng.pick(&[(100, 3_000), (12_000, 26_000), (DONE_WITHIN_MS, DONE_WITHIN_MS)]).expect("not empty");
     let lasts = low == DONE_WITHIN_MS && may_go_on;
     let end = world.now + world.rng.between(low, high).min(if lasts { u64::MAX } else { 30_000 });
@@ -173,7 +175,7 @@ pub fn play_in(world: &mut World) {
     while world.now < end && !has_gone_on(world) {
         world.run_until(world.now + LOOK_EVERY_MS);
     }
-    assert!(!lasts || has_gone_on(world), "violation: the service does not go on with the copy of volume {old}");
+    assert!(!lasts || has_gone_on(world), "violation: the service did not resume with the copy of volume {old}");
     world.counts.add_many(Count::RestoredByItself, has_gone_on(world).into());
     world.network.heal();
     world.set_clock(holder, 0);
@@ -181,7 +183,7 @@ pub fn play_in(world: &mut World) {
     assert!(high > 3_000 || world.writers_of(old) == writers, "violation: a short fault has ended a task with a lease");
 }
 
-/// Asks for copies until both volumes have one.
+/// Requests copies until each of the two volumes has one.
 fn copy(world: &mut World) {
     let end = world.now + DONE_WITHIN_MS;
     while let Some(Err(why)) = world.checkers.machines.state().map(|state| state.loss(OWN[0])) {

@@ -1,4 +1,7 @@
-//! Links between machines. They deliver Raft messages and snapshots, and report some of the losses to the sender.
+//! Simulated network links between machines. They deliver Raft messages and snapshots, and sometimes tell the sender when a message is
+//! lost.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::Count,
@@ -15,7 +18,7 @@ use disco_core::{
 };
 
 impl World {
-    /// Sends an input to node `to` at `address`. The network may lose it, or deliver it twice.
+    /// Sends an input to node `to` at `address`. The network might lose it, or deliver it twice.
     pub fn post(&mut self, from: usize, to: NodeId, address: &str, make: impl Fn() -> Input) {
         let life = self.machines[from].life;
         let target = self.host_at(address).filter(|host| self.machines[*host].identity.node == to);
@@ -80,7 +83,8 @@ impl World {
         let broken = self.rng.chance(self.options.snapshot_failed);
         let mut ok = !cut && !broken;
         if let Some(host) = target.filter(|_| !cut) {
-            // If only the last acknowledgement is lost, the snapshot has arrived, although the sender gets the report that it failed.
+            // The snapshot sometimes arrives although the sender is told that it failed. This simulates the loss of the last
+            // acknowledgement.
             if ok || self.rng.chance(300) {
                 self.at(
                     self.now + takes,

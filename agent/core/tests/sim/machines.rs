@@ -1,4 +1,5 @@
-//! Checks why machines end and which launches count, on a copy of the replicated state.
+//! Checks that the cluster terminates machines only for good reasons, and that refused launches do not count towards the hourly limit. The
+//! checks use their own copy of the replicated state.
 //!
 //! The copy applies each committed entry once and in order, so the state before each entry is known. The simulated cloud knows the real
 //! state of the machines.
@@ -17,19 +18,19 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Measured times may be wrong by one part in this many: monotonic clocks drift by up to 5 %.
+/// A measured duration may be off by the fraction `1 / DRIFT`, because monotonic clocks drift by up to 5 %.
 const DRIFT: u64 = 10;
-/// Memory above this size does not make a node a better manager.
+/// Memory beyond this amount does not make a node a better manager.
 const MEMORY_COUNTS_MAX: u64 = 4 << 30;
 /// The time stamps of entries that are committed together rarely differ by more than this.
 const COMMITTED_TOGETHER_MS: u64 = 500;
 
-/// From this kind of command on, a refused launch does not count.
+/// Once this kind of command is allowed, a refused launch no longer counts towards the hourly limit.
 const KIND_OF_REFUSALS: u32 = 6;
 
 #[derive(Default)]
 pub struct Machines {
-    /// `None` until the copy can begin with a member's state.
+    /// `None` until the copy has been initialized from a member's state.
     state: Option<State>,
     /// The log index of the next entry to apply.
     next: u64,
@@ -53,7 +54,7 @@ impl Machines {
         (self.state.as_ref().and_then(|state| state.noticed.as_ref()), self.noticed_term)
     }
 
-    /// Checks the committed entry at `index`. `proposal` is set if no other member has applied the entry before.
+    /// Checks the committed entry at `index`. `proposal` is set only the first time that any member applies the entry.
     pub fn committed(&mut self, index: u64, proposal: Option<Proposal>, cloud: &Cloud) {
         if index < self.next {
             return;
@@ -79,7 +80,8 @@ impl Machines {
         judge(&before, state, &entry, cloud, self.exact);
     }
 
-    /// If entries were missed, continues from `state`, the state of a member that has applied at least as many entries.
+    /// If the copy has missed entries, replaces it with `state`. This happens only if `state` includes every entry that the checks have
+    /// seen.
     pub fn take_over(&mut self, state: &State, applied: u64) {
         if self.state.is_none() && applied + 1 >= self.next {
             (self.state, self.next) = (Some(state.clone()), applied + 1);
@@ -96,7 +98,7 @@ fn ailing(state: &State, before: &BTreeMap<NodeId, u64>) -> BTreeMap<NodeId, u64
 
 struct Entry {
     command: Command,
-    /// True if a person or a script requested the command, and not the plan.
+    /// True if a user or a script requested the command, false if the leader's plan proposed it.
     asked: bool,
     stamp_ms: u64,
 }
@@ -107,7 +109,7 @@ struct Before {
     ready: usize,
     desired: usize,
     launches: Vec<u64>,
-    /// The instance that the entry is about, its node, and since when that node is lost or joining.
+    /// The instance that the entry is about, its node, and the time since which that node has been lost or joining.
     about: Option<(InstanceRecord, Option<NodeRecord>, Option<u64>)>,
 }
 
@@ -135,7 +137,7 @@ fn wanted(state: &State) -> BTreeSet<OperationId> {
     state.instances.values().filter(stays).map(|i| i.operation).collect()
 }
 
-/// The number of present nodes that vote or may vote.
+/// The number of nodes that are allowed to be managers, are alive, and are not leaving.
 fn ready_managers(state: &State) -> usize {
     let able = |n: &&NodeRecord| n.admitted == Role::Manager && matches!(n.state, NodeState::Ready | NodeState::Draining);
     state.nodes.values().filter(able).filter(|n| !state.is_leaving(n)).count()
@@ -146,9 +148,9 @@ fn judge(before: &Before, after: &State, entry: &Entry, cloud: &Cloud, exact: bo
     match &entry.command {
         _ if ends.is_empty() => {}
         Command::InstanceSeen { state, .. } => ends.iter().for_each(|operation| is_gone(*operation, *state, cloud)),
-        // In the simulation, people end machines only in this way.
+        // Simulated users terminate machines only by removing their nodes.
         Command::NodeRemove(_) if entry.asked => {}
-        Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} must end, but no person asked for it"),
+        Command::InstanceSet { id, .. } if entry.asked => panic!("violation: {id} is being terminated, but no user asked for it"),
         Command::InstanceSet { .. } | Command::InstanceEnd { .. } => may_end(before, after, entry, exact),
         other => panic!("violation: this command ends a machine: {other:?}"),
     }
@@ -167,11 +169,12 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     let name = instance.id.clone().unwrap_or_else(|| instance.pending_name());
     let stays = ready_managers(after);
     let least = (after.settings.managers as usize).min(before.desired).min(before.ready);
-    assert!(stays >= least, "violation: {name} must end, but then only {stays} nodes that may vote remain, with {} now", before.ready);
+    assert!(stays >= least, "violation: terminating {name} leaves only {stays} of {} nodes that can vote", before.ready);
     if before.wanted.len() > before.desired {
         return;
     }
-    // Earlier releases use a command without a condition. The node may join while the command is on its way.
+    // The node might join after the leader has decided to terminate its machine, but before that command is applied. `InstanceEnd` is then
+    // refused. The command that earlier releases use has no such condition, so in that case measure the wait from the launch.
     let has_condition = matches!(entry.command, Command::InstanceEnd { .. });
     let (how, since_ms) = match node {
         Some(node) if node.state == NodeState::Joining && !has_condition => (node.state.as_str(), instance.launched_ms),
@@ -180,30 +183,30 @@ fn may_end(before: &Before, after: &State, entry: &Entry, exact: bool) {
     };
     let lost = node.as_ref().is_none_or(|node| matches!(node.state, NodeState::Lost | NodeState::Joining));
     let (machines, desired) = (before.wanted.len(), before.desired);
-    assert!(lost, "violation: {name} must end: its node is {how}, {desired} nodes are wanted, and there are {machines} machines");
+    assert!(lost, "violation: {name} is terminated although its node is {how} ({desired} nodes wanted, {machines} machines)");
     let after_ms = after.settings.replace_after_ms.expect("every history sets it");
     let lost_ms = entry.stamp_ms.saturating_sub(since_ms);
     let long = !exact || lost_ms + after_ms / DRIFT >= after_ms;
-    assert!(long, "violation: {name} must end: its node is {how} for {lost_ms} ms, replace_after is {after_ms} ms");
+    assert!(long, "violation: {name} is terminated after being {how} for only {lost_ms} ms (replace_after is {after_ms} ms)");
 }
 
-/// Checks that a machine has really ended if its record says so.
+/// Checks that a machine recorded as ended has really ended.
 fn is_gone(operation: OperationId, state: InstanceState, cloud: &Cloud) {
     let lives = |id: &String| cloud.instances[id].state != InstanceState::Terminated;
     let id = cloud.by_operation.get(&operation).map(|(id, _)| id).filter(|id| lives(id));
     assert!(id.is_none(), "violation: {id:?} is recorded as {}, but still runs", state.as_str());
 }
 
-/// A refused launch must not count for the hourly limit.
+/// Checks that a refused launch does not count towards the hourly limit.
 fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: &Cloud) {
     // Until their upgrade is finished, clusters of earlier releases count refused launches.
     let Some((instance, ..)) = before.about.as_ref().filter(|_| after.allows(KIND_OF_REFUSALS)) else { return };
-    // After a clock jump, the launch may seem older than an hour. Then it is no longer counted.
+    // After a clock jump, the launch may seem older than an hour. The state has then already dropped it from its list of launches.
     let counts = before.launches.contains(&instance.launched_ms);
     let settled = |i: &InstanceRecord| i.ended() || i.id.is_some();
     if counts && !settled(instance) && after.instances.get(&operation).is_none_or(settled) && cloud.refused.contains(&operation) {
         let now = after.launches.len();
-        assert!(now < before.launches.len(), "violation: the refused launch {} counts as one of this hour's {now}", instance.ordinal);
+        assert!(now < before.launches.len(), "violation: the refused launch {} is among the {now} counted this hour", instance.ordinal);
     }
 }
 
@@ -211,12 +214,21 @@ fn check_refusal(before: &Before, after: &State, operation: OperationId, cloud: 
 fn check_claims(node: Option<&NodeRecord>) {
     let Some(node) = node else { return };
     let chosen: Vec<&String> = node.labels.keys().filter(|key| *key != guests::OPEN_LABEL).collect();
-    assert!(chosen.is_empty(), "violation: {} has labels that its token does not give: {chosen:?}", node.name);
-    assert!(node.instance.is_none(), "violation: {} calls instance {:?} its own", node.name, node.instance);
+    assert!(chosen.is_empty(), "violation: {} has labels that its token does not allow: {chosen:?}", node.name);
+    assert!(node.instance.is_none(), "violation: {} claims to run on instance {:?}", node.name, node.instance);
 }
 
 impl World {
-    /// Checks that a present voter is replaced only by a better node, and not by a node that only claims to have more memory.
+    /// Checks that a node gives up its seat before its machine ends.
+    pub fn check_has_no_seat(&self, id: &str) {
+        let Some(instance) = self.cloud.instances.get(id).filter(|instance| instance.state != InstanceState::Terminated) else { return };
+        let (Some(member), Some((_, voters, _))) = (self.machines[instance.host].disk.durable.member, self.checkers.newest_voters()) else {
+            return;
+        };
+        assert!(!voters.contains(&member), "violation: {id} is terminated while its member {} votes among {voters:?}", member.0);
+    }
+
+    /// Checks that a healthy voter is replaced only by a better node, and not by a node that only claims to have more memory.
     pub fn check_swap(&self, group: &Membership) {
         let Some(state) = self.checkers.machines.state().filter(|_| group.is_joint()) else { return };
         let only = |from: &[MemberId], without: &[MemberId]| {
@@ -228,9 +240,10 @@ impl World {
         let (Some(worse), Some(better)) = (self.host_of(goes.id), self.host_of(comes.id)) else { return };
         let calm = |node: &NodeRecord| node.state == NodeState::Ready && node.preference.is_none() && !state.is_leaving(node);
         let memory = |host: usize| self.machines[host].memory().min(MEMORY_COUNTS_MAX);
-        // The voter's zone alone may be a reason to replace it, and so may be that it cannot be called.
+        // There are two other valid reasons to replace the voter: its zone, or its failure to accept connections.
         let has_reason = goes.labels.contains_key(guests::OPEN_LABEL) || self.is_hidden(goes.id) || self.was_not_reached(goes.id);
-        // The state may include entries that were committed together with the change, and one of them may end the voter's loss.
+        // The voter may also have been replaced because it was lost. The state may no longer show that, because an entry that was committed
+        // together with the change may have marked the voter as ready again.
         let was_lost = goes.reason == "it sends messages again" && goes.since_ms + COMMITTED_TOGETHER_MS > state.stamp_ms;
         if self.machines[better].lie.is_some() && calm(goes) && calm(comes) && !has_reason && !was_lost && self.leader() != Some(worse) {
             assert!(memory(better) > memory(worse), "violation: n{worse} lost its seat only because n{better} claims to have more memory");

@@ -1,8 +1,12 @@
 //! The deterministic simulator: it runs the production `Replica` in a simulated world with faults of all kinds.
 //!
-//! `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
-//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]` The scripted plays in `tests/raft_scripts` run first, then one random history for
-//! each seed. If a history fails, the last line of the output is the command that repeats it.
+//! Usage: `cargo test --test sim -- [--seed N] [--seeds N] [--start N] [--hours H] [--threads N] [--trace] [--verbose] [--mutants [--budget
+//! SECONDS]] [--mutant NAME] [--mix NAME] [--play NAME]`
+//!
+//! The scripted scenarios ("plays") in `tests/raft_scripts` run first. Then one random history runs for each seed. If a history fails, the
+//! last line of the output is the command that reproduces the failure.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 mod authority;
 mod calls;
@@ -67,13 +71,13 @@ use std::{
 use trace::Lines;
 use world::{Origin, World};
 
-/// Seeds that failed at some time. They run first.
+/// Seeds that have failed in the past. They run first, as regression tests.
 const SEEDS_TXT: &str = include_str!("seeds.txt");
 const SEEDS_DEFAULT: u64 = 200;
 const THREADS_DEFAULT: usize = 2;
-/// A run of at least this many histories must contain every fault.
+/// A run of at least this many histories is called a *whole run*. Every kind of fault must happen in it.
 const SEEDS_OF_A_WHOLE_RUN: usize = 1_000;
-/// How many runs of that length may follow a whole run in which a rare event did not happen.
+/// If a rare event did not happen in a whole run, up to this many further runs of the same length follow.
 const FURTHER_RUNS_MAX: usize = 4;
 const EVENTS_A_HISTORY_MIN: u64 = 500;
 /// The time limit for one mutant. On an idle machine, a few seconds are enough.
@@ -143,7 +147,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
     let budget = Duration::from_secs(BUDGET_DEFAULT_S);
     let mut args = Args { run, seed: None, trace: false, play: None, mutants: false, budget };
     while let Some(word) = words.next() {
-        let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} wants a number"));
+        let mut number = || words.next().and_then(|n| n.parse().ok()).ok_or(format!("{word} needs a number"));
         match word.as_str() {
             "--seed" => args.seed = Some(number()?),
             "--seeds" => args.run.seeds = number()?,
@@ -151,7 +155,7 @@ fn parse(mut words: impl Iterator<Item = String>) -> Result<Args, String> {
             "--threads" => args.run.threads = number()?.max(1) as usize,
             "--budget" => args.budget = Duration::from_secs(number()?),
             "--hours" => {
-                let hours: f64 = words.next().and_then(|n| n.parse().ok()).ok_or("--hours wants a number")?;
+                let hours: f64 = words.next().and_then(|n| n.parse().ok()).ok_or("--hours needs a number")?;
                 args.run.until = Some(Instant::now() + Duration::from_secs_f64(hours * 3600.0));
                 args.run.seeds = u64::from(u32::MAX);
             }
@@ -185,17 +189,17 @@ fn mutant(name: Option<String>) -> Result<Mutant, String> {
     Mutant::named(&name).ok_or(format!("no mutant `{name}`: there are {}", names.join(", ")))
 }
 
-/// The seeds in `seeds.txt`. Each line begins with a seed; the reason of its failure follows.
+/// The seeds in `seeds.txt`. Each line begins with a seed; the reason for its failure follows.
 fn seeds_txt() -> impl Iterator<Item = u64> {
     SEEDS_TXT.lines().filter_map(|line| line.split_whitespace().next()?.parse().ok())
 }
 
-/// Whether the run is long enough to contain every fault.
+/// Whether the run is long enough that every fault must have happened in it.
 fn is_whole(args: &Args, results: &Results) -> bool {
     results.histories() >= SEEDS_OF_A_WHOLE_RUN && args.run.origin.mix.is_none()
 }
 
-/// Runs the histories. Some events are rare: if one did not happen in a whole run, further histories follow until it has happened.
+/// Runs the histories. If a rare event did not happen in a whole run, runs further histories until the event has happened.
 fn run_until_whole(args: &Args) -> Results {
     let mut results = runner::run(&args.run);
     let mut start = args.run.start + args.run.seeds;
@@ -215,7 +219,7 @@ fn missing(results: &Results) -> Vec<String> {
     let mut missing: Vec<String> = results.counts.zeroes().into_iter().map(|zero| format!("never happened: {zero}")).collect();
     let events = results.counts.of(Count::Events) / results.histories().max(1) as u64;
     if events < EVENTS_A_HISTORY_MIN {
-        missing.push(format!("{events} events a history on average, but at least {EVENTS_A_HISTORY_MIN} are needed"));
+        missing.push(format!("{events} events per history on average, but at least {EVENTS_A_HISTORY_MIN} are needed"));
     }
     if results.failures.is_empty() { missing } else { Vec::new() }
 }
@@ -242,7 +246,7 @@ fn perform_plays(args: &Args) -> (usize, Vec<&'static str>) {
 fn report(results: &Results, began: Instant) {
     let (seconds, histories) = (began.elapsed().as_secs_f64(), results.histories());
     println!("{histories} histories in {seconds:.1} s ({:.0} a second)", histories as f64 / seconds);
-    println!("{:.0} events a history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
+    println!("{:.0} events per history on average", results.counts.of(Count::Events) as f64 / results.passed.max(1) as f64);
     for (count, text) in Count::ALL {
         println!("{:>12} {text}", results.counts.of(*count));
     }
@@ -271,7 +275,7 @@ fn trace(origin: Origin) -> ExitCode {
     if result.is_ok() { ExitCode::SUCCESS } else { ExitCode::FAILURE }
 }
 
-/// The last line of a failure: the command that repeats it.
+/// The last line of a failure report: the command that reproduces the failure.
 fn replay(origin: Origin) -> String {
     let mutant = origin.mutant.map(|mutant| format!(" --mutant {}", mutant.name())).unwrap_or_default();
     let mix = origin.mix.filter(|_| mutant.is_empty()).map(|mix| format!(" --mix {}", mix.name())).unwrap_or_default();

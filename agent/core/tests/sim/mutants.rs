@@ -1,8 +1,10 @@
 //! Mutants: deliberate errors that the checkers must find.
 //!
-//! A simulator that never reports an error may be unable to find errors. So each mutant makes one part of the simulated world (disk, cloud,
-//! runtime, network) or of the simulated daemon behave wrongly. The product's code contains no switch for it. Each mutant defines a mix of
-//! faults in which the checkers should find it.
+//! A simulator that never reports an error may simply be unable to find errors. To rule that out, each mutant makes one part of the
+//! simulated world (disk, cloud, runtime, network) or of the simulated daemon behave wrongly. Mutants exist only in the simulator, not in
+//! the production code. Each mutant also defines a mix of faults under which the checkers should find it.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::options::Options;
 
@@ -24,17 +26,19 @@ macro_rules! mutants {
 }
 
 mutants! {
-    // A crash restores the hard state before the last one: the node forgets a vote. It does not wait for the other voters either.
+    // A crash restores the previous Raft hard state, so the node forgets a vote. After its restart, the node also does not wait for the
+    // other voters.
     ForgottenVote "forgotten-vote" |o| { votes(o); o.crash_after_vote = 300 },
     // The store reports a batch as durable before it is.
     EarlyPersisted "early-persisted" |o| { group(o); crashes(o); o.disk_ms.1 = o.disk_ms.1.max(20) },
     // Linearizable reads are answered without asking the quorum.
     SkippedReadIndex "skipped-read-index" |o| { group(o); o.partition_every_ms = 2_000; o.think_ms = 20 },
-    // The API signs a certificate for any key that comes with a token, but asks the cluster about the key that first used the token.
+    // The API signs a certificate for any key that presents a token. The cluster does not notice, because the API tells it that the request
+    // came from the key that first used the token.
     TokenNotBoundToItsKey "token-not-bound-to-its-key" |o| {
         o.steal = 900; o.nodes_max = 5; o.die_every_ms = 2_000; o.call_loss = 200; o.safety_ms = 30_000
     },
-    // The cloud does not get the id of a launch: a repeated launch creates a second instance.
+    // The cloud does not get the id of a launch, so a repeated launch creates a second instance.
     LaunchWithoutClientToken "launch-without-client-token" |o| { group(o); o.cloud_lost = 300; o.cloud_twice = 300 },
     // The machine of a leaving voter ends before the voter has given up its seat.
     VoterRemovedBeforeTransfer "voter-removed-before-transfer" |o| { group(o); o.scale_every_ms = 3_000; o.remove_every_ms = 4_000 },
@@ -42,14 +46,14 @@ mutants! {
     StaleTermScriptCommandAccepted "stale-term-script-command-accepted" |o| {
         group(o); script(o); o.pause_every_ms = 3_000; o.partition_every_ms = 3_000
     },
-    // A node that returns treats its old stored orders as orders from a leader. It starts tasks that were moved to other nodes.
+    // A returning node treats its old stored orders as orders from a leader. It starts tasks that were moved to other nodes.
     TaskMovedBeforeFencing "task-moved-before-fencing" |o| { workers(o); script(o); o.die_every_ms = 3_000; crashes(o) },
 
     // Every retry of a write has a new request id.
     ForgottenRequestId "forgotten-request-id" |o| { o.call_loss = 200; o.think_ms = 20 },
-    // A daemon that starts again does not find the tasks that still run.
+    // After a restart, the daemon does not find the tasks that are still running.
     TasksNotFound "tasks-not-found" |o| { script(o); crashes(o) },
-    // A write that a crash interrupts also destroys the entry before it, which was durable.
+    // A crash during a write also destroys the preceding entry, which was already durable.
     TornWriteSpoilsMore "torn-write-spoils-more" |o| { group(o); o.crash_in_write = 10; o.down_ms = (50, 1_000) },
     // A write error is ignored.
     WriteErrorSwallowed "write-error-swallowed" |o| { group(o); o.disk_error = 8; crashes(o) },
@@ -57,40 +61,40 @@ mutants! {
     SnapshotForgetsAnswers "snapshot-forgets-answers" |o| { group(o); o.value_bytes = 12_000 },
     // A node also gets the secrets of another node.
     SecretsOfOthers "secrets-of-others" |o| { workers(o); script(o); o.secrets = true },
-    // Old answers to reports count as new ones: a node gets orders again for tasks that were moved away.
+    // Old answers to reports are treated as new, so a node again gets orders for tasks that were moved to other nodes.
     OrdersOutOfDate "orders-out-of-date" |o| { workers(o); script(o); o.whim_every_ms = 2_000 },
     // The runtime reports the end of a task as soon as it has asked the task to end.
     EndedBeforeItEnded "ended-before-it-ended" |o| { script(o); o.whim_every_ms = 2_000 },
-    // A launch without an answer counts as failed for good.
+    // A launch without an answer counts as a permanent failure.
     NoAnswerTakenForFailure "no-answer-taken-for-failure" |o| { group(o); o.cloud_lost = 300 },
-    // The API requests a token with one use more than the person asked for.
+    // The API creates a token that allows one more use than the user asked for.
     TokenGoodForTwo "token-good-for-two" |o| { o.outsiders = 2; o.steal = 900 },
     // A node ignores the project of a change, and applies the change to the first project.
     ProjectForgottenOnTheWay "project-forgotten-on-the-way" |o| { script(o); o.projects = true },
     // The keys of a new CA are kept in memory, but not on disk.
     NewKeysNotSaved "new-keys-not-saved" |o| { group(o); o.rotate_every_ms = 2_000 },
-    // Links do not notice that a byte of a message has changed.
+    // A byte of a message changes in transit, and the network link does not notice.
     MessageChangedOnItsWay "message-changed-on-its-way" |o| group(o),
-    // A leader measures each waiting time with its monotonic clock and with the time stamps. With this mutant, the larger value counts
-    // instead of the smaller one. To get this effect, the simulation lets the monotonic clock jump ahead together with the wall clock.
+    // A leader measures each waiting time twice, with its monotonic clock and with the time stamps, and uses the smaller result. This
+    // mutant acts as if the leader used the larger result. To get this effect, it makes the monotonic clock jump ahead with the wall clock.
     MaxForMin "max-for-min" |o| {
         group(o); o.leap = 1_000; o.clock_jump_every_ms = 3_000; o.die_every_ms = 3_000; o.supervised = 0; o.safety_ms = 30_000
     },
-    // Clients are forgotten because there are many, even if they wrote a moment ago.
+    // The cluster forgets clients when there are too many, even clients that wrote a moment ago.
     ForgottenClient "forgotten-client" |o| { group(o); (o.crowd, o.call_loss, o.think_ms) = (1_000, 200, 20) },
-    // Each node assumes that the clocks of all voters show the same time as its own clock.
+    // Each node assumes that every voter's clock agrees with its own.
     OneClockForAll "one-clock-for-all" |o| { group(o); o.leap = 1_000; o.clock_jump_every_ms = 2_000 },
     // After the loss of a majority, the survivor with the shortest log continues, not the one with the newest log.
     ShorterLogRecovered "shorter-log-recovered" |o| loss(o),
-    // The survivor that continues alone starts again and has lost the higher term. So it uses terms that the lost managers may have used.
+    // The survivor that continues alone restarts and loses the raised term, so it reuses terms that the lost managers may have used.
     RecoveredInOldTerms "recovered-in-old-terms" |o| loss(o),
-    // A survivor that has waited long enough continues alone, although no person asked for it.
+    // A survivor that has waited long enough continues alone, although no user asked for it.
     RecoveredBySilence "recovered-by-silence" |o| loss(o),
-    // A node that a person started replaces a machine.
+    // When a manually started node joins, the cluster terminates one of its own machines.
     JoinEndsMachine "join-ends-machine" |o| { group(o); o.outsiders = 3 },
     // The driver reports a refused launch as successful.
     RefusedLaunchCounts "refused-launch-counts" |o| { group(o); (o.refuse_every_ms, o.refuse_ms) = (1_000, (1_000, 8_000)) },
-    // The provider reports the memory that a machine claims to have, not the real one.
+    // The provider reports the memory size that a machine claims to have, not its real size.
     SizeByItsOwnWord "size-by-its-own-word" |o| {
         group(o); (o.outsiders, o.lies, o.nodes_max, o.managers, o.safety_ms) = (0, 500, 7, 3, 20_000); calm(o)
     },
@@ -100,25 +104,26 @@ mutants! {
     UnlistedIsEnded "unlisted-is-ended" |o| { group(o); o.forget_every_ms = 2_000 },
     // A newer program writes commands to the log that older programs in the cluster cannot read.
     CeilingIgnored "ceiling-ignored" |o| { group(o); (o.older_build, o.upgrade_every_ms) = (true, 2_000) },
-    // The runtime reports an image as fetched when the download begins.
+    // The runtime reports an image as fetched as soon as the download begins.
     ImageTooEarly "image-too-early" |o| containers(o),
-    // The same for the image of a service's next version, while the present task still runs.
+    // Like `ImageTooEarly`, but for the image of a service's next version, which is fetched while the current task still runs.
     NextImageTooEarly "next-image-too-early" |o| { containers(o); many_whims(o); (o.nodes_max, o.whim_every_ms) = (1, 1_000) },
-    // The runtime fetches the image, but not the files from beside cluster.js.
+    // The runtime fetches the task's image, but not its local files, which come from the folder that contains cluster.js.
     FilesForgotten "files-forgotten" |o| containers(o),
     // The state says that the volumes of a lost node are on another node.
     VolumeMovesWithItsTask "volume-moves-with-its-task" |o| {
         group(o); containers(o); (o.partition_every_ms, o.partition_ms, o.safety_ms) = (3_000, (6_000, 14_000), 25_000)
     },
-    // A node is removed together with the records of its volumes, although no person has given up the data.
+    // A node is removed together with the records of its volumes, although no user has given up the data.
     NodeRemovedWithItsData "node-removed-with-its-data" |o| { group(o); containers(o); o.remove_every_ms = 2_000 },
     // The runtime reports the end of a task with volumes as soon as it has asked the task to end.
     VolumeInUseTwice "volume-in-use-twice" |o| containers(o),
-    // A copy takes the place of a volume, and the tasks that write to the old one keep running.
+    // A volume is replaced with a restored copy, but the tasks that write to the old volume keep running.
     CopyBesideItsVolume "copy-beside-its-volume" |o| { group(o); containers(o); many_whims(o); o.whim_every_ms = 500 },
-    // Only the daemon ends tasks whose lease is over, so they run on if it hangs or has started again.
+    // The runner does not kill tasks whose lease has expired. Only the daemon stops them, so they keep running if the daemon hangs or has
+    // restarted.
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
-    // A move unpacks the copy that it made while the services ran.
+    // When a volume is moved, the new volume is filled from the early copy, which was made while the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
     // The provider detaches the disk of a silent node, and does not check that the machine is stopped.
     DetachedBySilence "detached-by-silence" |o| { ebs(o); (o.partition_every_ms, o.partition_ms) = (4_000, (6_000, 14_000)) },
@@ -126,21 +131,21 @@ mutants! {
     DiskWithoutClientToken "disk-without-client-token" |o| { ebs(o); (o.cloud_lost, o.cloud_twice) = (200, 300) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // A service that must wait until another one is healthy waits only until that one has started.
+    // A service waits only for another service to start, although it should wait for that service to be healthy.
     GateOpensAtStart "gate-opens-at-start" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
-    // An older runtime does not check the tasks, so they count as running after their grace.
+    // The runtime does no health checks, as in older releases, so tasks count as running as soon as their grace period has passed.
     NotChecked "not-checked" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, false, false, 0) },
-    // The process for links keeps the tasks of its earlier tables, so connections lead to tasks that have ended.
+    // The process `discod links` keeps the tasks from its earlier tables, so it forwards connections to tasks that have ended.
     LinksToEndedTasks "links-to-ended-tasks" |o| links(o),
-    // The process for links keeps the callers of its earlier tables. So a service may still call another one after its link was removed.
+    // The process `discod links` keeps the callers from its earlier tables, so a service can still call another after the link was removed.
     CallersOfRemovedLinks "callers-of-removed-links" |o| links(o),
-    // The state forgets for which time the newest run of a schedule was.
+    // The state forgets the scheduled time of a service's newest run, so the run is started again.
     RunForgotten "run-forgotten" |o| { script(o); (o.ending_is_schedule, o.older_build, o.upgrade_every_ms) = (true, false, 0) },
     // The authority issues a certificate as soon as it is ordered, before the log contains the order.
     IssuedBeforeStored "issued-before-stored" |o| certificates(o),
-    // Another node than the leader also orders a certificate for each name.
+    // In addition to the leader, a second node orders a certificate for each name.
     TwoOrderers "two-orderers" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
-    // A node does not find orders that another leader has begun, and begins new ones.
+    // A new leader does not find the certificate orders of the previous leader, and creates new orders.
     OrderForgotten "order-forgotten" |o| certificates(o),
     // The state forgets which certificates were issued.
     NoBrake "no-brake" |o| { certificates(o); (o.skew_ms, o.clock_jump_every_ms) = (0, 0) },
@@ -148,13 +153,13 @@ mutants! {
     NoticeForgotten "notice-forgotten" |o| {
         group(o); crashes(o); (o.notices, o.notices_fail, o.older_build, o.upgrade_every_ms, o.safety_ms) = (true, 0, false, 0, 30_000)
     },
-    // A node always reports the address that it had first.
+    // A node always reports its original address.
     FirstAddressReported "first-address-reported" |o| { group(o); calm(o); o.move_every_ms = 2_000 },
-    // The answers to reports do not say where the log ends.
+    // The answers to reports do not say where the answering manager's log ends.
     LogsNotCompared "logs-not-compared" |o| { group(o); calm(o); (o.ending_is_old, o.safety_ms) = (true, 4_000) },
-    // All processes of a node have the same number.
+    // All processes of a node report the same process id (`boot`), so two running copies of the node cannot be distinguished.
     OneProcessNumber "one-process-number" |o| { group(o); calm(o); o.ending_is_doubled = true },
-    // A member that starts sends no report before it votes.
+    // After it starts, a member votes without first contacting the other managers.
     StartsWithoutAsking "starts-without-asking" |o| { loss(o); calm(o); o.members_return = true },
     // A leader sends no reports to lost nodes.
     LeaderDoesNotAsk "leader-does-not-ask" |o| { loss(o); calm(o); o.members_return = true },
@@ -193,13 +198,14 @@ fn loss(options: &mut Options) {
     (options.safety_ms, options.services) = (4_000, false);
 }
 
-/// No faults: better nodes replace voters only if the voters stay the same for a while.
+/// Turns off all faults. This is needed because the leader replaces a voter with a better node only after the voters have stayed the same
+/// for a while.
 fn calm(options: &mut Options) {
     options.heal();
     (options.crash_all, options.shutdown, options.refuse_every_ms, options.capacity) = (0, 0, 0, 0);
 }
 
-/// A long history in which little else happens than changes of the services.
+/// A long history with random changes to the services and few other events.
 fn many_whims(options: &mut Options) {
     calm(options);
     (options.safety_ms, options.clients, options.think_ms, options.value_bytes) = (90_000, 1, 2_000, 8);
@@ -216,7 +222,7 @@ fn script(options: &mut Options) {
     options.whim_every_ms = options.whim_every_ms.clamp(2_000, 5_000);
 }
 
-/// Public services, a troubled certificate authority, and leaders that end often.
+/// Public services, an unreliable certificate authority, and leaders that crash often.
 fn certificates(options: &mut Options) {
     group(options);
     script(options);

@@ -1,7 +1,7 @@
 //! The simulated network. It delays, loses, duplicates and reorders messages, and can be cut in one direction or in both.
 //!
-//! Clients outside of the cluster (a person's `disco`) are never cut off. So they can reach both sides of a partition, which makes a stale
-//! answer visible.
+//! Clients outside the cluster, like a user's `disco`, are never cut off. They can reach both sides of a partition, so they would notice if
+//! one side gave a stale answer.
 
 use crate::{
     counts::{Count, Counts},
@@ -21,18 +21,18 @@ pub enum Endpoint {
 pub struct Network {
     /// Pairs of machines: no message passes from the first to the second.
     cut: BTreeSet<(usize, usize)>,
-    /// Machines that can call others, but cannot be called.
+    /// Machines that can connect to others, but accept no incoming connections.
     pub hidden: BTreeSet<usize>,
-    /// Machines have changed their addresses, and people have written new seeds into each disco.toml.
+    /// True once machines have changed their addresses and the user has written new seeds into each disco.toml.
     pub has_moved: bool,
-    /// When a leader's attempt to connect to each node last failed.
+    /// For each node: the last time that a leader failed to connect to it.
     pub not_reached_at: BTreeMap<NodeId, u64>,
     latest: u64,
 }
 
-/// When the copies of one message arrive.
+/// What happens to one message: it is lost, arrives once, or arrives twice. The numbers are the times of arrival.
 pub enum Fate {
-    /// No copy arrives. `cut`: the link is down, which the sender may notice.
+    /// The message does not arrive. `cut` is true if the link is down, which the sender may notice.
     Lost {
         cut: bool,
     },
@@ -54,7 +54,8 @@ impl Network {
         let symmetric = rng.chance(600);
         counts.add(if symmetric { Count::PartitionsSymmetric } else { Count::PartitionsAsymmetric });
         let side: Vec<bool> = if rng.chance(500) {
-            // Often cut off only one machine. This is the most common case in practice, and it can make a leader lose its leadership.
+            // In half of the cases, cut off only one machine. This is the most common case in practice, and it can make a leader lose its
+            // leadership.
             hosts.iter().map(|host| Some(*host) == alone).collect()
         } else {
             hosts.iter().map(|_| rng.chance(500)).collect()

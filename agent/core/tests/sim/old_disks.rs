@@ -1,8 +1,12 @@
-//! Old and doubled disks among the other faults of a history.
+//! Simulates two disk faults that happen alongside the other faults of a history. An *old disk*: a machine's disk is replaced with an
+//! earlier backup. A *doubled disk*: a second machine (the copy) starts with a copy of the disk of another machine (the original).
 //!
-//! Without an answer from the right node, no logic can tell an old disk from a restart, or a copy from a move (`docs/decisions/0012`). The
-//! other faults often prevent this answer. So the simulation ends such a process at the moment when it would act without the answer. The
-//! endings in `returns.rs` have no such help: there the answer is possible, and the logic must wait for it.
+//! A node can detect these faults only by asking other nodes. Without an answer, an old disk looks like a normal restart, and a copy looks
+//! like a machine that has moved (`docs/decisions/0012`). The other faults often keep the answer from arriving. The simulation therefore
+//! stops an affected process just before it would act without the answer. The scenarios in `returns.rs` do not need this help: there an
+//! answer can arrive, and the node must wait for it.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Count, disk::Disk, world::World};
 use disco_core::{
@@ -14,10 +18,11 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A leader recognizes a copy if it has heard the original within 3 s. Its clock may run too fast.
+/// A leader recognizes a copy if it has heard from the original within 3 s. The limit here is lower, because the leader's clock may run
+/// fast.
 const HEARD_WITHIN_MS: u64 = 2_800;
 
-/// A copy of a data folder, without tasks and volumes.
+/// A copy of a data dir, without tasks and volumes.
 #[derive(Clone)]
 pub struct Backup {
     store: Restored,
@@ -30,16 +35,16 @@ pub struct OldDisks {
     pub backups: BTreeMap<usize, Backup>,
     old: Option<Old>,
     copy: Option<Twin>,
-    /// Machines of removed nodes that run again. They are no part of the cluster, and have no access to its provider.
+    /// The machines of removed nodes that were started again. They do not belong to the cluster, and have no access to its provider.
     pub outcasts: BTreeSet<usize>,
 }
 
-/// A machine that does not have all acknowledged entries again yet.
+/// A machine that was given an old disk, and still lacks some of the entries that it had acknowledged earlier.
 struct Old {
     host: usize,
-    /// The process that a leader has answered after these entries were committed.
+    /// Which of the machine's processes (`Machine::life`) got an answer from a leader that had committed all these entries.
     answered_in: Option<u64>,
-    /// Where the leader's log ended when the disk was replaced, and its term.
+    /// The last index of the leader's log and the leader's term, at the time when the disk was replaced.
     index: u64,
     term: u64,
 }
@@ -47,7 +52,7 @@ struct Old {
 struct Twin {
     host: usize,
     original: usize,
-    /// When each process (machine and life) last heard the original.
+    /// For each process, identified by its machine and `Machine::life`: when it last heard from the original.
     heard: BTreeMap<(usize, u64), u64>,
 }
 
@@ -67,12 +72,12 @@ impl World {
         machine.identity.seeds = backup.seeds;
     }
 
-    /// The machine's backup, unless the CA has changed: the cluster refuses a node with the certificates of an earlier CA.
+    /// Returns the machine's backup. Returns `None` after a CA change, because the cluster refuses certificates from an earlier CA.
     pub fn usable_backup(&self, host: usize) -> Option<Backup> {
         self.old_disks.backups.get(&host).filter(|_| self.workload.ca_keys.len() == 1).cloned()
     }
 
-    /// Makes backups of some machines, and replaces the victim's disk with its backup if the other voters are a majority.
+    /// Makes backups of some machines, and rolls the victim's disk back to its backup, provided that the other voters are a majority.
     pub fn go_back_in_time(&mut self, victim: usize) {
         let leader = self.leader().and_then(|leader| self.consensus(leader)).map(|leader| (leader.last_index(), leader.term()));
         let is_alone = self.old_disks.old.is_none() && self.old_disks.copy.is_none();
@@ -85,7 +90,7 @@ impl World {
             let has_promised = self.machines[victim].disk.durable.member.is_some() || backup.store.member.is_some();
             self.restore(victim, backup);
             self.old_disks.old = has_promised.then_some(Old { host: victim, answered_in: None, index, term });
-            // The managers that the old disk names may be gone, so the node needs seeds.
+            // The managers listed on the old disk may be gone, so the node needs seeds.
             self.network.has_moved = true;
             let seeds = self.managers_in_dns();
             self.machines[victim].identity.seeds.extend(seeds);
@@ -145,7 +150,8 @@ impl World {
         self.host_of(self.machines[host].identity.node) != Some(host)
     }
 
-    /// Whether a report may arrive. A copy ends instead if the receiver cannot know that the original runs.
+    /// Decides whether a report is delivered. If the sender is a copy and the receiver cannot know that the original is running, the report
+    /// is dropped and the copy is switched off.
     pub fn report_arrives(&mut self, from: usize, to: usize, report: &Report) -> bool {
         let Some(copy) = self.old_disks.copy.as_ref().filter(|copy| copy.host == from) else {
             return !(self.machines[from].gone && self.is_copy(from));
@@ -188,7 +194,7 @@ impl World {
         }
     }
 
-    /// Ends a process with an old or a doubled disk if it no longer waits for an answer that has not come.
+    /// Ends a process with an old or a doubled disk if it is about to vote without having received an answer from the other nodes.
     pub fn end_if_unanswered(&mut self, host: usize) {
         let votes = |world: &World| world.consensus(host).is_some_and(|consensus| consensus.supported() != Supported::NONE);
         if self.old_disks.copy.as_ref().is_some_and(|copy| copy.host == host) && votes(self) {
@@ -201,7 +207,7 @@ impl World {
                 self.old_disks.old = None;
             }
         } else if votes(self) && old.answered_in != Some(self.machines[host].life) {
-            self.note(73, host as u64, || format!("n{host} has got no answer about its old disk, and starts again"));
+            self.note(73, host as u64, || format!("n{host} got no answer about its old disk, and restarts"));
             self.counts.add(Count::OldDisksUnanswered);
             self.stop_process(host);
             self.boot_later(host);

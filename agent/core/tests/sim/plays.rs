@@ -1,6 +1,9 @@
-//! Plays: short scripts of events and expected results (`tests/raft_scripts`), in the simulated world without random faults.
+//! Runs *plays*: short scripts of events and expected results (`tests/raft_scripts`). They run in the simulated world without random
+//! faults.
 //!
-//! Each line is one step. Every wait is limited in simulated time. The checkers observe a play in the same way as a random history.
+//! Each line is one step. Every wait has a timeout in simulated time. The checkers observe a play just as they observe a random history.
+//!
+//! A *history* is one run of the simulator with one seed.
 
 use crate::{counts::Counts, history, options::Options, rng::Rng, trace::Lines, world::World};
 use disco_core::{
@@ -27,18 +30,20 @@ pub const PLAYS: &[(&str, &str)] = &[
     ("promotion_and_demotion_are_swaps", include_str!("../raft_scripts/promotion_and_demotion_are_swaps.txt")),
     ("five_die_one_after_the_other", include_str!("../raft_scripts/five_die_one_after_the_other.txt")),
     ("one_seven_one", include_str!("../raft_scripts/one_seven_one.txt")),
+    ("a_voter_that_is_behind_votes_for_a_new_one", include_str!("../raft_scripts/a_voter_that_is_behind_votes_for_a_new_one.txt")),
     ("a_removed_node_stays_out", include_str!("../raft_scripts/a_removed_node_stays_out.txt")),
 ];
 
 /// The maximum time for one step, in simulated milliseconds.
 const PATIENCE_MS: u64 = 60_000;
-/// A leader that is cut off gets a write, and must not acknowledge it within this time.
+/// How long a play waits after it has sent a write to a leader that is cut off. The leader must not acknowledge the write in this time.
 const CUT_OFF_MS: u64 = 6_000;
 const LOOK_MS: u64 = 10;
 
 struct Stage {
     world: World,
-    /// The leader at the last step that named the leader, for example to cut it off or to kill it.
+    /// The machine that the word `leader` most recently referred to, for example in a step that cut off or killed the leader. Later steps
+    /// call this machine `old`.
     old: Option<usize>,
     sequence: u64,
 }
@@ -75,7 +80,7 @@ impl Stage {
                 (self.world.workload.managers, self.world.workload.managers_most) = (managers, managers);
                 self.write(Op::Command(Command::Configure(SettingsChange { managers: Some(managers), ..SettingsChange::default() })))
             }
-            // Sets the limit for launches per hour. Once this many machines were launched, no more are launched.
+            // Sets the limit for launches per hour. The cluster stops launching machines when it reaches this limit.
             ["launches", most] => {
                 let most = number(most)? as u32;
                 self.write(Op::Command(Command::Configure(SettingsChange {
@@ -145,6 +150,13 @@ impl Stage {
                 let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
                 group.is_some_and(|group| group.is_joint())
             }),
+            ["until", "voters", count] => {
+                let count = number(count)? as usize;
+                self.until("group of this size", |world| {
+                    let group = world.leader().and_then(|leader| world.consensus(leader)).map(Consensus::membership);
+                    group.is_some_and(|group| !group.is_joint() && group.voters.len() == count)
+                })
+            }
             ["expect", "rest"] => {
                 let mut missing = None;
                 self.until("rest", |world| {
@@ -158,8 +170,12 @@ impl Stage {
         }
     }
 
-    /// The machine that a line names: `leader`, or `follower` for the first other machine that runs.
+    /// Resolves a word in the script to a machine. `leader` is the current leader, and `follower` is the first running machine other than
+    /// the leader. `n0` is the first machine, `n1` the second, and so on.
     fn who(&mut self, who: &str) -> Result<usize, String> {
+        if let Some(host) = who.strip_prefix('n') {
+            return Ok(number(host)? as usize);
+        }
         let leader = self.world.leader().ok_or("no node leads")?;
         if who == "leader" {
             self.old = Some(leader);
@@ -180,7 +196,7 @@ impl Stage {
         Err(format!("no {what} within {} s", PATIENCE_MS / 1000))
     }
 
-    /// Makes one attempt at this machine, or at the leader if `host` is `None`.
+    /// Sends a write once, to the machine `host`, or to the leader if `host` is `None`.
     fn ask(&mut self, host: Option<usize>, op: Op, patience_ms: u64) -> Option<Answer> {
         let id = RequestId { client: 7, sequence: self.sequence };
         self.world.ask(host, Request::Write { id, op }, patience_ms)

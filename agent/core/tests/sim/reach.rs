@@ -1,4 +1,7 @@
-//! Machines that can call others, but cannot be called: behind a NAT or a firewall.
+//! Simulates machines that can connect to other machines but accept no incoming connections, as behind a NAT or a firewall.
+//!
+//! A *history* is one run of the simulator with one seed. The cluster is *at rest* when it has reached the desired state and nothing
+//! changes any more.
 
 use crate::{
     counts::Count,
@@ -14,13 +17,14 @@ use disco_core::model::{
     query::{Answer, Query, Request, View},
 };
 
-/// The other nodes must come to rest within this time. A voter that is lost or cannot be called keeps its seat for up to 60 s of it.
+/// The other nodes must come to rest within this time. It is this long because a lost or unreachable voter can keep its seat for up to
+/// 60 s.
 const WITHOUT_WITHIN_MS: u64 = 150_000;
-/// After the start of a failed attempt to connect, the next one ends within this time.
+/// The maximum time between the start of a failed connection attempt and the end of the leader's next attempt.
 const TESTED_AGAIN_MS: u64 = 6_000;
 
 impl World {
-    /// Whether a machine accepts no connection from this caller.
+    /// Whether the machine `to` refuses connections from `from`.
     pub fn refuses_calls(&self, from: Endpoint, to: usize) -> bool {
         from != Endpoint::Outside && self.network.hidden.contains(&to)
     }
@@ -29,12 +33,12 @@ impl World {
         self.host_of(node).is_some_and(|host| self.network.hidden.contains(&host))
     }
 
-    /// Whether the leader may still count the node as unreachable, for example because it has only the node's former address.
+    /// Whether the leader might still consider the node unreachable, for example because it knows only the node's former address.
     pub fn was_not_reached(&self, node: NodeId) -> bool {
         self.network.not_reached_at.get(&node).is_some_and(|at| at + TESTED_AGAIN_MS > self.now)
     }
 
-    /// Gives new addresses to this machine, or to all machines at once. Their processes start again.
+    /// Changes the address of `victim`, or of all machines at once, and restarts the affected processes.
     pub fn change_addresses(&mut self, victim: usize) {
         let all = self.rng.chance(400);
         let hosts = if all { self.hosts() } else { vec![victim] };
@@ -74,10 +78,10 @@ impl World {
     }
 }
 
-/// One ending of a history: a machine can no longer be called. The others must manage the cluster without it, the status must say so, and
-/// the machine must stay in the cluster.
+/// One possible ending of a history (see `epilogue.rs`): a machine no longer accepts connections. The other nodes must manage the cluster
+/// without that machine, and the status must report it as unreachable. The machine must stay in the cluster.
 pub fn play_in(world: &mut World) {
-    // Earlier faults end within this time. Their end would also end the new fault.
+    // Wait until the timers of earlier network faults have fired. Each timer heals the whole network, so it would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     let Some(leader) = world.leader() else { return };
     let voters = membership(world, leader).voters.len();
@@ -91,7 +95,7 @@ pub fn play_in(world: &mut World) {
         let missing = world.missing().or_else(|| is_green(world, host).then(|| "the status names no problem".to_owned()));
         calm = if missing.is_none() { calm + 1 } else { 0 };
         if let Some(missing) = missing.filter(|_| world.now > end) {
-            panic!("violation: n{host} cannot be called, and after {} s the others are not at rest: {missing}", WITHOUT_WITHIN_MS / 1000);
+            panic!("violation: n{host} is unreachable, and the others are not at rest after {} s: {missing}", WITHOUT_WITHIN_MS / 1000);
         }
     }
     world.counts.add(Count::Hidden);
@@ -99,7 +103,7 @@ pub fn play_in(world: &mut World) {
     settle(world);
 }
 
-/// Whether the leader's status does not say that this machine's node is unreachable.
+/// True unless the leader's status reports this machine's node as unreachable.
 fn is_green(world: &mut World, host: usize) -> bool {
     let node = world.machines[host].identity.node;
     let Some(Answer::Read { view: View::Status(status), .. }) =

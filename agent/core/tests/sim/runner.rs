@@ -1,4 +1,6 @@
 //! Runs many histories on several threads, and collects their results.
+//!
+//! A *history* is one run of the simulator with one seed. A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     counts::{Count, Counts},
@@ -21,20 +23,20 @@ thread_local! {
     static PANICKED_AT: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
-/// One of this many histories runs twice: both traces must be equal.
+/// Every nth history is run twice, to check that the simulation is deterministic: both runs must give the same trace.
 const TWICE_EVERY: u64 = 20;
-/// A long run prints its progress after each of this many histories.
+/// A long run prints its progress each time this many histories have finished.
 const SAID_EVERY: usize = 5_000;
 /// A run ends after this many failures, because further failures probably have the same cause.
 const FAILURES_MAX: usize = 100;
 
-/// Which seeds to run, and when to end.
+/// Which seeds to run, and when to stop.
 #[derive(Clone)]
 pub struct Run {
     pub origin: Origin,
     /// Seeds that run first.
     pub listed: Vec<u64>,
-    /// The first of the `seeds` seeds that run after the listed ones.
+    /// The first of the consecutive seeds that run after the listed ones. `seeds` says how many there are.
     pub start: u64,
     pub seeds: u64,
     pub until: Option<Instant>,
@@ -64,8 +66,8 @@ impl Results {
     }
 }
 
-/// Replaces the panic hook. A violation is a panic, and its text must be printed with the result of the history, not at the time of the
-/// panic.
+/// Replaces the panic hook with one that prints nothing. The checkers report a violation by panicking, and the violation's text must be
+/// printed later, together with the result of the history.
 pub fn listen_to_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let place = panic.location().map(|place| format!("{}:{}", place.file(), place.line()));
@@ -91,7 +93,7 @@ pub fn play(origin: Origin) -> Result<history::Outcome, String> {
     .map_err(|panic| text_of(&*panic))
 }
 
-/// The last trace lines of a history that fails.
+/// Replays a failing history and returns its last trace lines.
 pub fn last_lines(origin: Origin) -> String {
     let mut world = World::new(origin, Trace::kept());
     let _ = catch_unwind(AssertUnwindSafe(|| history::play_in(&mut world)));
@@ -129,7 +131,7 @@ pub fn run(run: &Run) -> Results {
                             results.passed += 1;
                         }
                         Err(why) => {
-                            // Print a failure at once, because a long run may be ended early. With a mutant, failures are expected.
+                            // Print a failure at once, because a long run might be interrupted. With a mutant, failures are expected.
                             if run.origin.mutant.is_none() {
                                 println!("seed {seed} FAILED {}", why.lines().next().unwrap_or_default());
                             }

@@ -1,7 +1,9 @@
-//! The simulated runtime of a machine, and checks of its tasks.
+//! Simulates the runtime of a machine, and checks its tasks.
 //!
-//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops for good, and
-//! sometimes when its machine restarts.
+//! A task's process starts slowly, may end by itself, and keeps running when the daemon dies. It ends when its machine stops permanently,
+//! and sometimes when its machine restarts.
+//!
+//! A *mutant* is a deliberate bug that the checkers must find (`mutants.rs`).
 
 use crate::{
     containers::Stock,
@@ -24,7 +26,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-/// The program that never stays up.
+/// The name of a program that always fails soon after its start.
 pub const BROKEN: &str = "broken";
 
 /// A machine's tasks: the records on its disk and the running processes.
@@ -38,24 +40,25 @@ pub struct Runtime {
     pub paused: BTreeSet<TaskNumber>,
     /// Tasks that must not run on this machine, according to a leader.
     unwanted: BTreeSet<TaskNumber>,
-    /// The newest life of the daemon (`Machine::life`) in which it got orders from a leader.
+    /// The most recent daemon process (`Machine::life`) that got orders from a leader.
     spoken_to: u64,
-    /// The orders that are stored on its disk.
+    /// The orders that are stored on the machine's disk.
     pub assignment: Option<Orders>,
-    /// The secrets with which each task was started last.
+    /// The secrets that each task was given at its most recent start.
     pub secrets: BTreeMap<TaskNumber, TaskSecrets>,
     pids: u32,
-    /// The log index of the newest orders that the daemon accepted, or of the state from which it read its orders.
+    /// The log index of the newest orders that the daemon accepted. A manager reads its orders from its own state, so for a manager this is
+    /// the index of that state.
     orders_index: u64,
-    /// The first orders that were stored, for a mutant.
+    /// The first orders that were stored. Only a mutant uses them.
     first_assignment: Option<Orders>,
-    /// The last few orders, for a mutant.
+    /// The last few orders. Only a mutant uses them.
     earlier: VecDeque<Vec<TaskOrder>>,
     pub stock: Stock,
     pub patients: BTreeMap<TaskNumber, Patient>,
-    /// The table that the process for links follows. This process outlives the daemon.
+    /// The table held by `discod links`. That process outlives the daemon.
     pub links: LinkTable,
-    /// Why the daemon ends these tasks, if they have failed.
+    /// The tasks that are being stopped because they have failed, each with the reason.
     pub failures: BTreeMap<TaskNumber, String>,
     pub lease: RunnersLease,
 }
@@ -70,23 +73,23 @@ impl Runtime {
 }
 
 pub enum TaskStep {
-    /// A child process is about to start the program. It was created in this life of the daemon.
+    /// A child process is about to start the program. The number identifies the daemon process that created the child (`Machine::life`).
     Execs(u64, Box<TaskOrder>),
     /// The process with this pid ends.
     Ends(TaskNumber, u32, Exit),
-    /// The process fails at random, unless all faults have ended by then.
+    /// A random failure of the process. It is ignored if all faults have ended by then.
     Fails(TaskNumber, u32, Exit),
-    /// The lease of the process with this pid may be over.
+    /// The lease of the process with this pid may have expired.
     Lapses(TaskNumber, u32),
-    /// The process with this pid is checked.
+    /// A health check is due for the process with this pid.
     Checks(TaskNumber, u32),
-    /// The fetch of the image with this name has ended. It began in this life of the daemon. With a version, the image is for the service's
-    /// next version, and not for the task itself.
+    /// The download of the named image has ended. The first number identifies the daemon process that started the download
+    /// (`Machine::life`). If a version is given, the image is for that future version of the service, and not for the task itself.
     Fetched(u64, TaskNumber, String, Option<u64>),
 }
 
 impl World {
-    /// Reports the tasks on the machine's disk to the daemon, which has just started.
+    /// Tells a newly started daemon which tasks are recorded on the machine's disk.
     pub fn find_tasks(&mut self, host: usize) {
         if !self.options.services || self.old_disks.outcasts.contains(&host) {
             return;
@@ -110,7 +113,7 @@ impl World {
         }
         self.counts.add_many(Count::TasksAdopted, runtime.running.len() as u64);
         inputs.push(Input::TasksFound { orders: runtime.records.values().filter(|_| !blind).cloned().collect() });
-        // The result of the last check may have been lost with the previous daemon.
+        // Report passed health checks again, because the previous daemon may have ended before it handled the result.
         inputs.extend(passed.into_iter().map(|number| Input::Task { number, event: TaskEvent::Checked { failure: None } }));
         for input in inputs {
             self.at(self.now, Event::Tell { host, life, input });
@@ -139,7 +142,8 @@ impl World {
             TaskCall::Start { order, secrets, .. } => {
                 let number = order.number;
                 self.started_with(host, &order, secrets);
-                // A lost manager with volumes stays in the cluster, and its tasks run again if it returns.
+                // A machine that the user has given up must not start tasks, unless it is still in the cluster. A lost manager stays in
+                // the cluster if it has volumes, and its tasks run again if it returns.
                 let node = self.machines[host].identity.node;
                 let is_known = self.checkers.machines.state().is_some_and(|state| state.nodes.contains_key(&node));
                 let is_out = self.machines[host].given_up && !is_known;
@@ -221,11 +225,11 @@ impl World {
             TaskCall::Secrets { .. } => {}
             TaskCall::Forget { number } => {
                 let runtime = &mut self.machines[host].runtime;
-                // The checks of volumes must find this mutant.
+                // With this mutant, skip the assertion below, so that the volume checks have to find the mutant.
                 if self.mutant == Some(Mutant::VolumeInUseTwice) && runtime.running.contains_key(&number) {
                     return;
                 }
-                assert!(!runtime.running.contains_key(&number), "violation: n{host} forgets task {} which runs", number.0);
+                assert!(!runtime.running.contains_key(&number), "violation: n{host} forgets the running task {}", number.0);
                 runtime.records.remove(&number);
                 self.image_forgotten(host, number);
             }
@@ -235,7 +239,7 @@ impl World {
     pub fn task_steps(&mut self, host: usize, step: TaskStep) {
         let (number, event) = match step {
             TaskStep::Execs(life, order) => {
-                // The daemon ended before it allowed the child process to start the program. So the child process ends, too.
+                // The daemon ended before it allowed the child process to start the program, so the child process ends, too.
                 if life != self.machines[host].life || !self.is_up(host) {
                     return;
                 }
@@ -287,12 +291,12 @@ impl World {
             }
         };
         self.note(41, number.0, || format!("n{host} task {}: {event:?}", number.0));
-        // If the daemon does not run, it learns this at its next start, when it reads its disk.
+        // If the daemon is not running, this event is dropped. The daemon then learns the task's state from the disk at its next start.
         let life = self.machines[host].life;
         self.at(self.now, Event::Tell { host, life: Some(life), input: Input::Task { number, event } });
     }
 
-    /// Ends all tasks of a machine, because the machine stops and not only its daemon.
+    /// Ends all tasks of a machine. Used when the whole machine stops, not just its daemon.
     pub fn tasks_end(&mut self, host: usize) {
         self.machines[host].runtime.running.clear();
         self.machines[host].runtime.ports.clear();
@@ -329,7 +333,8 @@ impl World {
             return;
         }
         runtime.orders_index = orders.index;
-        // Tasks that must not run here, and tasks that were ordered here before and are not in the new orders.
+        // Remember the tasks that must not run here: those that the new orders mark as unwanted, and earlier tasks that the new orders
+        // omit.
         let wanted = |number: &TaskNumber| orders.tasks.iter().any(|o| o.number == *number && o.wanted);
         let known = runtime.records.keys().copied().chain(orders.tasks.iter().map(|o| o.number));
         let moved: Vec<TaskNumber> = known.filter(|number| !wanted(number)).collect();
@@ -343,7 +348,7 @@ impl World {
         runtime.first_assignment.get_or_insert(orders);
     }
 
-    /// Records that the leader's own node has orders from a leader, because it reads them from its own state.
+    /// Records that the leader's own node has current orders. The leader reads its orders directly from its state.
     pub fn hears_itself(&mut self, host: usize) {
         self.machines[host].runtime.spoken_to = self.machines[host].life;
     }

@@ -1,8 +1,9 @@
-//! Which settings are accepted, and which are refused with what message.
+//! Tests which settings are accepted, which are refused, and what the error messages say.
 
 use super::*;
 
-/// Parses flags, `NAME=value` variables (they start with `DISCO_`) and, if not empty, a file's text.
+/// Parses a configuration. `words` contains both flags and variables. A variable is written as `DISCO_NAME=value`. `file` is the text of
+/// the configuration file, or empty if there is no file.
 fn parse(words: &[&str], file: &str) -> Result<Config, String> {
     let folder = tempfile::tempdir().expect("a temporary folder");
     let (variables, flags): (Vec<&str>, Vec<&str>) = words.iter().partition(|word| word.starts_with("DISCO_"));
@@ -52,7 +53,7 @@ fn a_file_with_many_settings_is_read() {
     assert_eq!(config.cluster_id, Some(ClusterId(0x0123_4567_89ab_cdef)));
     assert_eq!(config.labels.get("zone").map(String::as_str), Some("a"));
     let folder = config.file.as_deref().and_then(Path::parent).expect("the config comes from a file");
-    assert_eq!(config.data_dir, folder.join("data"), "relative paths in a file begin at its folder");
+    assert_eq!(config.data_dir, folder.join("data"), "paths in a file must be relative to the file's folder");
     let Some(ProviderConfig::Local { root, binary }) = &config.provider else { panic!("{:?}", config.provider) };
     assert_eq!((root.clone(), binary.clone()), (folder.join("../.."), folder.join("discod")));
 }
@@ -152,9 +153,9 @@ fn an_invalid_setting_is_refused_with_its_name() {
         (&[D], "name = 'a'\nname = 'b'", &["line 2"]),
     ];
     for (words, file, expected) in cases {
-        let message = parse(words, file).expect_err(&format!("{words:?} {file:?} is not allowed"));
+        let message = parse(words, file).expect_err(&format!("{words:?} {file:?} must be refused"));
         for part in *expected {
-            assert!(message.contains(part), "{words:?} {file:?}: {message:?} does not say {part:?}");
+            assert!(message.contains(part), "{words:?} {file:?}: {message:?} does not contain {part:?}");
         }
     }
     let message = parse(&[D], &format!("# {}\n", "x".repeat(70_000))).expect_err("a large file is refused");
@@ -188,7 +189,7 @@ fn a_token_file_holds_one_token() {
     fs::write(&path, "two words\n").expect("the file can be written");
     let message = config.join_token().expect_err("a file without a token is refused").to_string();
     assert!(message.contains("contains no join token") && !message.contains("two words"), "{message}");
-    // A node that has joined starts without the file.
+    // The configuration must be valid without the token file, because a node that has joined no longer needs the file.
     fs::remove_file(&path).expect("the file exists");
     let config = parse(&[D, &flag], "").expect("the config is valid");
     let message = config.join_token().expect_err("a missing file is an error").to_string();
@@ -252,6 +253,6 @@ fn an_address_that_the_node_cannot_serve_is_refused() {
         ("127.0.0.1:5080", "127.0.0.2:5080"),
         ("127.0.0.1:5080", "node.example:5080"),
     ] {
-        both(listen, advertise).expect("a NAT or a relay may lead there");
+        both(listen, advertise).expect("a NAT or a relay may forward to the node");
     }
 }

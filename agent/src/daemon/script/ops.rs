@@ -1,5 +1,5 @@
-//! Carries out the functions that a running script calls, for example `cluster.nodes()`. A write carries the term in which the script was
-//! started, so the cluster refuses it after another node has become leader.
+//! Carries out the functions that a running script calls, for example `cluster.nodes()`. Each write contains the Raft term in which the
+//! script was started, so the cluster refuses the write if another node has become the leader in the meantime.
 
 use super::{
     NodeFacts,
@@ -33,7 +33,7 @@ use std::{
 
 /// How long `scale` waits before it counts the ready nodes again.
 const SCALE_CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How many times to send a request while the node's queue is full.
+/// How many times to try sending a request if the node's queue is full.
 const BUSY_TRIES_MAX: u32 = 20;
 const BUSY_PAUSE: Duration = Duration::from_millis(50);
 
@@ -44,7 +44,7 @@ pub struct ScriptFunctions {
     term: u64,
     project: Project,
     has_provider: bool,
-    /// Whether the script's `configure()` is running. This function may read the cluster's state, but not change it.
+    /// Whether the script's `configure()` is running. `configure()` may read the cluster's state, but must not change it.
     in_configure: bool,
     images: Arc<Images>,
     known_images: KnownImages,
@@ -55,7 +55,7 @@ pub struct ScriptFunctions {
 }
 
 impl ScriptFunctions {
-    /// Request ids continue after `sequence`.
+    /// `sequence` is the sequence number of the previous write request. New requests continue counting from there.
     pub fn new(replica: ReplicaHandle, node_facts: &NodeFacts, call: &ScriptCall, request_client: u64, sequence: u64) -> ScriptFunctions {
         ScriptFunctions {
             replica,
@@ -114,7 +114,7 @@ impl ScriptFunctions {
             }
             "ask" => Err("ask() works only in client.js: cluster.js runs on a node, where no user can answer".into()),
             _ if self.in_configure => Err(format!("{function} changes the cluster, so it does not work in configure()")),
-            // Only a node with a provider can create machines. Without one, the call would wait until the hook's time limit.
+            // Only a node with a provider can create machines. Without a provider, the call would wait until the hook times out.
             "cluster.scale" if !self.has_provider => {
                 Err("cluster.scale() does not work in this cluster, because its nodes cannot create machines; run `disco scale` on your own machine instead".into())
             }
@@ -136,7 +136,7 @@ impl ScriptFunctions {
         }
     }
 
-    /// Resolves when the cluster has this many ready nodes. There is no timeout here: the hook's own time limit applies.
+    /// Resolves when the cluster has exactly `nodes` ready nodes. There is no timeout here: the hook's own time limit applies.
     async fn scale(&self, nodes: u32) -> Result<Value, String> {
         self.write(Command::Scale(nodes)).await?;
         loop {
@@ -160,7 +160,7 @@ impl ScriptFunctions {
         }
     }
 
-    /// Reads the leader's state. If this node does not lead, or no leader can answer, reads this node's own copy, which may be stale.
+    /// Reads the leader's state. If this node is not the leader, or no leader can answer, reads this node's own copy, which may be stale.
     async fn read(&self, query: Query) -> Result<View, String> {
         match self.ask(Request::Read { stale: false, query: query.clone() }).await {
             Answer::Read { view, .. } => Ok(view),

@@ -1,4 +1,5 @@
-//! Reads a certificate that a person has set as a secret: the certificate, those of its issuers, and the private key, as PEM in any order.
+//! Reads a certificate that a user has stored as a secret. The secret is PEM text with the certificate, the certificates of its issuers,
+//! and the private key. The key may come before or after the certificates.
 
 use crate::model::{certificate::Certified, secret::SecretValue};
 use pem::Pem;
@@ -22,10 +23,10 @@ pub fn read(name: &str, source: &str, value: &SecretValue) -> Certified {
 type Parsed = (String, SecretValue, (u64, u64));
 
 fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
-    // Leave out the libraries' error messages. They quote the input, so the cluster's status would show the private key.
+    // Leave out the libraries' error messages. They quote the input, which would leak the private key into the cluster's status.
     let parts = pem::parse_many(value.as_bytes()).map_err(|_| "it is not PEM, or a part of it is damaged")?;
     let (chain, others): (Vec<Pem>, Vec<Pem>) = parts.into_iter().partition(|part| part.tag() == "CERTIFICATE");
-    let first = chain.first().ok_or("it has no certificate, which begins with -----BEGIN CERTIFICATE-----")?.contents();
+    let first = chain.first().ok_or("it has no certificate (a block that begins with -----BEGIN CERTIFICATE-----)")?.contents();
     let key = others.iter().find(|part| part.tag().ends_with("PRIVATE KEY")).ok_or("it has no private key")?;
     if key.tag() == "ENCRYPTED PRIVATE KEY" || key.headers().iter().any(|(header, _)| header == "DEK-Info") {
         return Err("its private key has a passphrase: `openssl pkey` removes it".into());
@@ -39,7 +40,7 @@ fn parse(name: &str, value: &SecretValue) -> Result<Parsed, String> {
     })?;
     let certificate = CertificateDer::from(first);
     let certificate = ParsedCertificate::try_from(&certificate).map_err(|error| format!("it cannot be read: {error}"))?;
-    // A server name cannot contain `*`, so check one name that the wildcard matches.
+    // A server name cannot contain `*`, so for a wildcard, check a sample name that it matches.
     let server = ServerName::try_from(name.replace('*', "any")).map_err(|error| error.to_string())?;
     verify_server_name(&certificate, &server).map_err(|error| match error {
         Error::InvalidCertificate(CertificateError::NotValidForNameContext { presented, .. }) => {
@@ -87,7 +88,8 @@ mod tests {
             ("example.org", format!("{}{chain}", key.replacen("\n-----END", "\n\n-----END", 1)), "it"),
             ("example.org", format!("{}{chain}", key.replacen("KEY-----", "KEY----", 1)), "it"),
         ] {
-            // The last two keys have damaged PEM lines, which the parser may tolerate. They only check that no error shows the key.
+            // The last two cases have damaged PEM lines, which the parser may tolerate. These cases check only that no error message
+            // reveals the key.
             let why = match read(name, text) {
                 Ok(_) if expected == "it" => continue,
                 read => read.expect_err(expected),

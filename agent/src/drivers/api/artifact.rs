@@ -1,8 +1,9 @@
 //! `GET /artifact/<sha256>`: a machine that is about to join downloads the daemon's program from an existing node.
 //!
-//! As with `Join`, the caller needs no certificate. Instead it sends a pass, which it derives from its join token. The pass allows only
-//! this download, and is valid as long as the token. A download does not use up the token. Wrong passes are throttled like wrong tokens in
-//! `Join`. Only a few downloads run at once, and each has a time limit.
+//! As with the gRPC call `Join`, the caller needs no certificate. Instead it sends a *pass*, a credential that it derives from its join
+//! token. The pass allows only this download, and stays valid for as long as the token does. A download does not use up the token. Requests
+//! with a wrong pass are rate-limited, like `Join` requests with a wrong token. Only a few downloads run at once, and each has a time
+//! limit.
 
 use super::{
     Api,
@@ -63,7 +64,7 @@ async fn answer(api: &Arc<Api>, request: &Request<()>) -> Result<Response<Body>,
     }
     let named = request.uri().path().strip_prefix("/artifact/").and_then(Digest::parse);
     let wanted = named.ok_or_else(|| {
-        refusal(StatusCode::BAD_REQUEST, "the path must be /artifact/ and the program's SHA-256 in lower-case hex digits")
+        refusal(StatusCode::BAD_REQUEST, "the path must be /artifact/ followed by the program's SHA-256 in lower-case hex digits")
     })?;
     admit(api, request).await?;
     let busy = || {
@@ -95,7 +96,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
         None => "this download needs the header `Authorization: Bearer DISCOFETCH1-…`".to_owned(),
         Some(token) => match api.replica.ask(Principal::Joiner, Ask::Fetch { token }).await {
             Answer::Written { .. } => {
-                // The caller has a valid token: mark its connection, so that the server does not close it in favour of unknown callers.
+                // The caller has a valid token. Mark its connection as accepted, so that the server does not close it to make room for
+                // unknown callers.
                 if let Some(standing) = request.extensions().get::<CallerStatusHandle>() {
                     standing.set(true);
                 }
@@ -116,7 +118,8 @@ async fn admit(api: &Arc<Api>, request: &Request<()>) -> Result<(), Refused> {
     Err((StatusCode::FORBIDDEN, why))
 }
 
-/// The token from which the pass was made. Machines launched by an earlier release send the token itself.
+/// Returns the token from which the pass was derived. Also accepts a plain token, because machines launched by an earlier release send the
+/// token instead of a pass.
 fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
     match text.parse::<pki::FetchPass>() {
         Ok(pass) => pass.0.check(&trust.authorities(), Purpose::Fetch),
@@ -124,13 +127,13 @@ fn token_of(trust: &pki::Trust, text: &str) -> Option<ShownToken> {
     }
 }
 
-/// Returns only the data about the caller, without the request's body, method and path.
+/// Returns a request that holds only the information about the caller, without the request's body, method and path.
 fn bare(request: &Request<()>) -> tonic::Request<()> {
     tonic::Request::from_parts(Default::default(), request.extensions().clone(), ())
 }
 
-/// The chunks of one download, with a time limit. A client that stops reading never polls this stream, so a separate timer
-/// task stops reading the file and frees the slot for the next download.
+/// The chunks of one download, with a time limit. The stream cannot enforce the limit itself, because it is not polled if the client stops
+/// reading. So when the time is up, a separate timer task stops reading the file and frees the slot for the next download.
 pub(super) struct Sending {
     chunks: futures_lite::stream::Boxed<io::Result<Bytes>>,
     ends_at: Instant,
@@ -184,12 +187,12 @@ mod tests {
         let mut sending = Sending::begin(&spawner, chunks, place, Duration::from_millis(50));
         block_on(spawner.0.run(async {
             file.send(Ok(Bytes::from_static(b"piece"))).await.expect("the channel has a receiver");
-            // The slot is free although `sending` still exists and was never polled.
+            // The slot should become free, even though `sending` still exists and has never been polled.
             let _next = places.acquire().await;
-            assert!(file.is_closed(), "reading the file has ended");
-            assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is no error"), "piece");
-            let ended = sending.next().await.expect("the stream does not end as if the file were complete");
-            assert_eq!(ended.expect_err("the rest is missing").kind(), io::ErrorKind::TimedOut);
+            assert!(file.is_closed(), "the file should no longer be read");
+            assert_eq!(sending.next().await.expect("the stream has a first piece").expect("the first piece is data"), "piece");
+            let ended = sending.next().await.expect("the stream should report an error, not just end");
+            assert_eq!(ended.expect_err("the download should have timed out").kind(), io::ErrorKind::TimedOut);
         }));
     }
 }

@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 /// How many `Watch` streams one node serves at once.
 pub const WATCHERS_MAX: usize = 32;
 
-/// Wakes watchers. Clones share the list.
+/// The list of watchers. All clones share the same list.
 #[derive(Clone, Default)]
 pub struct Changes(Arc<Mutex<Vec<Sender<()>>>>);
 
@@ -55,6 +55,6 @@ mod tests {
         assert!(woken.try_recv().is_ok());
         assert!(woken.try_recv().is_err());
         changes.notify();
-        assert!(woken.try_recv().is_ok(), "a watcher that was slow is still in the list");
+        assert!(woken.try_recv().is_ok(), "a slow watcher should stay in the list");
     }
 }

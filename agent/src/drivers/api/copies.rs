@@ -1,6 +1,8 @@
-//! Carries out copies for the leader: connects the process that reads or fills a volume with the node that keeps the volume's copies.
+//! Makes and restores backup copies of volumes. The leader connects two sides: a process on the volume's node, which reads or fills the
+//! volume, and the node or bucket that stores the volume's repository of copies.
 //!
-//! The data passes through the leader. So each node has to trust only managers, as for all other work on volumes.
+//! All data passes through the leader, so the two nodes never connect to each other. A node therefore does not need to trust anyone but the
+//! managers, as with all other work on volumes.
 
 use super::{
     Api,
@@ -40,15 +42,16 @@ use tonic::Status;
 
 /// The answers to a request about a volume.
 pub type Outputs = Replies<v1::VolumeOutput>;
-/// The messages after the first one: for an import, the pieces of an archive and then `end`; for a copy, messages of the other node.
+/// The messages that follow the first message of a request. For an import, they are the pieces of an archive, followed by `end`. For a
+/// copy, they are the messages that the leader forwards from the other side.
 pub(super) type Pieces = Receiver<v1::VolumeInput>;
 
 /// Values of `VolumeAsk.work`: `COPY` for the node with the volume, and `KEEP` for the node that keeps the copies.
 pub(super) const COPY: &str = "copy";
 pub(super) const KEEP: &str = "keep";
-/// How many messages may wait. Each has at most `PIECE_BYTES` of data.
+/// How many messages may be queued in a channel. Each message has at most `PIECE_BYTES` of data.
 const AHEAD: usize = 4;
-/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader gives up.
+/// How often an idle node sends a keepalive message, and how long a node may be silent before the leader aborts the copy.
 const SIGN_EVERY: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(60);
 /// How long the command `backup.before` may take.
@@ -72,7 +75,7 @@ pub fn carry_out(api: &Arc<Api>, order: CopyOrder) {
 /// Serves the leader's request. The volume, or the repository, must be on this node.
 ///
 /// # Errors
-/// The process that runs tasks does not answer.
+/// The runner does not answer.
 pub(super) async fn here(api: &Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let folder = disco_copies::Folder(keeper::folder_of(&api.copies, ask.number));
     Ok(with_signs(if ask.work == KEEP { keep(api, Box::new(folder), pieces) } else { copy(api, ask, pieces).await? }))
@@ -92,7 +95,7 @@ fn with_signs(outputs: Outputs) -> Outputs {
     }))
 }
 
-/// The password with which a person opens a repository with `restic`. Only managers can derive it.
+/// Returns the password that a user needs in order to open a repository with `restic`. Only managers can derive the password.
 ///
 /// # Errors
 /// There is no such repository, or this node is no longer a manager.
@@ -104,10 +107,10 @@ pub(super) async fn password(api: &Api, repository: u64) -> Result<String, Statu
     Ok(disco_copies::Secret(secret).password())
 }
 
-/// Deletes a repository of this node.
+/// Deletes a repository that is stored on this node.
 ///
 /// # Errors
-/// The disk does not work.
+/// A disk error occurred.
 pub(super) async fn delete(api: &Api, repository: u64) -> std::io::Result<()> {
     let folder = keeper::folder_of(&api.copies, repository);
     helpers::unblock(move || layers::delete(&folder)).await
@@ -118,7 +121,7 @@ pub fn delete_from_bucket(api: &Arc<Api>, number: u64, access: BucketAccess) {
     let (api, spool) = (api.clone(), api.copies.clone());
     let spawner = api.peers.spawner().clone();
     let work = async move {
-        // One at a time: a storage that does not answer must not occupy all helper threads.
+        // Delete from only one bucket at a time, so that a storage service that does not answer cannot block all helper threads.
         static TURN: smol::lock::Mutex<()> = smol::lock::Mutex::new(());
         let Some(_turn) = TURN.try_lock() else { return api.replica.report(Input::VolumeDeleted { number, ok: false }) };
         let done = helpers::unblock(move || BucketFiles::new(&access, spool)?.delete_all()).await;
@@ -132,7 +135,7 @@ fn output(piece: Vec<u8>) -> v1::VolumeOutput {
     v1::VolumeOutput { output: Some(Out::Piece(piece)) }
 }
 
-/// Gives access to the files of a repository.
+/// Serves requests for the files of a repository.
 fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs {
     let (asks, asked) = async_channel::bounded(AHEAD);
     let (answers, answered) = async_channel::bounded(AHEAD);
@@ -149,7 +152,7 @@ fn keep(api: &Api, mut files: Box<dyn Store + Send>, pieces: Pieces) -> Outputs 
     Box::pin(answered.map(|piece| Ok(output(piece))))
 }
 
-/// Starts the process that copies a volume, or fills it, and passes on its messages.
+/// Starts the process that copies or fills a volume, and forwards the messages to and from that process.
 async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, Status> {
     let broken =
         |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
@@ -161,7 +164,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
                 return;
             }
         }
-        // The leader has given up, so the process must end.
+        // The leader has closed the stream, so the process must end.
         writer.close();
     };
     api.peers.spawner().0.spawn(pass).detach();
@@ -179,7 +182,7 @@ async fn copy(api: &Api, ask: v1::VolumeAsk, pieces: Pieces) -> Result<Outputs, 
     })))
 }
 
-/// One of the two nodes, as the leader sees it.
+/// One side of a copy, as the leader sees it: the node with the volume, or the node or bucket with the repository.
 struct Side {
     /// The name of this side in error messages.
     what: &'static str,
@@ -211,7 +214,7 @@ impl Side {
         let (what, input) = (self.what, &self.input);
         let late = async {
             async_io::Timer::after(SILENCE_MAX).await;
-            Err(gone(what, "takes no more data"))
+            Err(gone(what, "has stopped accepting data"))
         };
         let send = async {
             let sent = input.send(v1::VolumeInput { input: Some(In::Data(piece)) }).await;
@@ -251,9 +254,10 @@ async fn prepare(api: &Arc<Api>, order: &CopyOrder) -> Result<(), Status> {
     done.map_err(|why| refuse("unavailable", format!("`backup.before` has failed in {task}: {}", why.message())))
 }
 
-/// Waits as long as `bytes` take at `rate` bytes a second. `free_at`: when the wait for the previous bytes ended.
+/// Limits the transfer rate: waits as long as it would take to send `bytes` at `rate` bytes per second. `free_at` is the time at which
+/// the wait for the previous bytes ended.
 async fn pace(free_at: &mut Instant, bytes: usize, rate: u64) {
-    // Timers fire late, so let the transfer make up for at most 50 ms of delay.
+    // Timers can fire late. Let the transfer catch up afterwards, but by no more than 50 ms.
     let earliest = Instant::now().checked_sub(Duration::from_millis(50)).unwrap_or(*free_at);
     *free_at = earliest.max(*free_at) + Duration::from_micros(bytes as u64 * 1_000_000 / rate.max(1));
     async_io::Timer::at(*free_at).await;
@@ -281,14 +285,14 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
             Some((_, Ok(piece))) if piece.is_empty() => {}
             Some((from_holder, Ok(piece))) => {
                 if from_holder && let Ok(FromChild::Over(outcome)) = codec::decode(&piece) {
-                    // Do not accept a time before that of the order. With an old time, a hijacked node could keep its next copy due for
-                    // ever.
+                    // The copy's timestamp must not be earlier than the order's. Otherwise a compromised node could report an old timestamp
+                    // and make the leader order new copies endlessly.
                     return Ok(match (outcome, order.fill_from.is_some()) {
                         (CopyOutcome::Copied(copy), false) => {
                             CopyOutcome::Copied(CopyRecord { at_ms: copy.at_ms.max(order.at_ms), ..copy })
                         }
                         (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
-                            CopyOutcome::Failed("the node's answer does not fit the order".into())
+                            CopyOutcome::Failed("the node's answer does not match the request".into())
                         }
                         (other, _) => other,
                     });
@@ -301,7 +305,7 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                 } else {
                     holder.send(piece).await?
                 }
-                // This loop read from neither node while it waited above, so that time must not count as silence.
+                // This loop did not read from either side while it was waiting above. So reset the timeouts of both sides.
                 (keeper.heard, holder.heard) = (Instant::now(), Instant::now());
             }
             Some((_, Err(status))) => return Err(status),

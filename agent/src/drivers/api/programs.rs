@@ -1,7 +1,8 @@
 //! Upgrades: which program a node runs, and how a node gets a new one.
 //!
-//! `disco upgrade` uploads a program to one manager. It then asks this manager to let one node after the other try the program, and to
-//! confirm or end each trial. The manager sends the program to each node that does not have it.
+//! `disco upgrade` uploads a program to one manager. Through this manager, it then starts a *trial* on each node in turn. During a
+//! trial, the node runs the new program, but can still return to the previous one. `disco upgrade` either confirms or aborts each trial.
+//! The manager sends the program to each node that does not have it.
 
 use super::{Api, activity::Work};
 use crate::{
@@ -29,7 +30,7 @@ use tonic::{Status, Streaming};
 
 /// Time limit for the next piece of a program. Only one program is received at a time, so a slow sender would block the others.
 const PIECE_TIMEOUT: Duration = Duration::from_secs(30);
-/// How many pieces may wait for the disk.
+/// How many received pieces may be queued for writing to the disk.
 const AHEAD: usize = 4;
 const WITHIN_S: std::ops::RangeInclusive<u32> = 10..=3600;
 /// Refusal code: the node does not have the program. The caller can send it with `KeepProgram` and try again.
@@ -39,7 +40,7 @@ impl Api {
     /// Receives a program and stores it.
     ///
     /// # Errors
-    /// The program is too large, incomplete or has another digest, or the disk fails.
+    /// The program is too large, is incomplete or does not match its digest, or the disk fails.
     pub(super) async fn keep_program(&self, mut pieces: Streaming<v1::ProgramPiece>) -> Result<Done, Status> {
         let first = next(&mut pieces).await?.ok_or_else(|| refuse("invalid", "the stream with the program is empty"))?;
         let digest = digest(&first.sha256)?;
@@ -73,12 +74,12 @@ impl Api {
     /// Passes an administrator's request on to a node, or carries it out if it is for this node.
     ///
     /// # Errors
-    /// The node's refusal, or the node cannot be reached. [`NO_PROGRAM`]: neither the node nor this manager has the program.
+    /// The node refuses the request, or cannot be reached. [`NO_PROGRAM`]: neither the node nor this manager has the program.
     pub(super) async fn program(&self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, Status> {
         let node = from_proto::node_id(&asked.node)?;
         let asked = v1::ProgramRequest { commands_needed: self.member().await?.kinds_allowed, ..asked };
-        // To find out whether this manager has the program, we must read the whole file. Only a caller with the step `look` needs the
-        // answer, so do it only then.
+        // Only the step `look` needs to know whether this manager has the program. The check reads the whole file, so skip it for the other
+        // steps.
         let manager_has = match Digest::parse(&asked.sha256).filter(|_| asked.step == "look") {
             Some(digest) => self.has_program(digest).await,
             None => false,
@@ -121,7 +122,8 @@ impl Api {
         let follows = match asked.step.as_str() {
             "look" => None,
             "try" => self.try_program(asked).await?,
-            // The node has confirmed this program already. The client repeats the request because it did not get the first answer.
+            // The node has already confirmed this program. The client must be repeating the request because it did not get the first
+            // answer.
             "confirm" if self.programs.trial().is_none() && self.programs.record().proven() == asked.sha256 => Some(Input::Confirmed),
             "confirm" => {
                 self.expect_trial_of(&asked.sha256)?;
@@ -145,7 +147,7 @@ impl Api {
         reply
     }
 
-    /// Starts the trial of a program. The client may repeat the request if it lost the answer: that does not start a second trial.
+    /// Starts the trial of a program. If the answer is lost, the client can repeat the request without starting a second trial.
     async fn try_program(&self, asked: v1::ProgramRequest) -> Result<Option<Input>, Status> {
         let wanted = digest(&asked.sha256)?;
         if !WITHIN_S.contains(&asked.within_s) {

@@ -1,7 +1,9 @@
-//! The data of volumes: shows where it is and how large it is, imports new data, and deletes data that was given up.
+//! Serves requests about the data of volumes: shows where the data is and how large it is, imports new data, and deletes the data of
+//! removed volumes. (The code calls a removed volume "given up". Its data is kept for some days.)
 //!
-//! A manager passes a request on to the node of the volume. For an import, the manager first prepares a volume that no service can use yet,
-//! and gives it its name when all data has arrived. If the manager or the node ends meanwhile, the cluster deletes what has arrived.
+//! A manager forwards a request to the node that holds the volume. For an import, the manager first creates a volume that no service can
+//! use yet. When all data has arrived, the manager makes the volume available under its name. If the manager or the node stops during the
+//! import, the cluster deletes the partial data.
 
 pub use super::copies::Outputs;
 
@@ -37,7 +39,7 @@ use tonic::{Status, Streaming};
 
 type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
 
-/// How many messages may wait.
+/// How many incoming messages may be queued.
 const AHEAD: usize = 4;
 const LOOK: &str = "look";
 const FILL: &str = "fill";
@@ -49,7 +51,7 @@ const DISK: &str = "disk";
 /// How many seconds an import waits for its disk.
 const DISK_WAIT_S: u32 = 180;
 
-/// Serves a person's request. The volume may be on any node.
+/// Serves a user's request. The volume may be on any node.
 ///
 /// # Errors
 /// There is no such volume, or its node cannot be reached. Errors of an import end the stream.
@@ -61,7 +63,8 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let named = status.volumes.iter().chain(&status.given_up_volumes).find(|v| v.name == ask.name && v.number == ask.number);
             let volume = named.ok_or_else(|| refuse("not_found", format!("there is no volume `{}`", ask.name)))?;
             let (place, api) = (place_of(&status, &volume.node)?, api.clone());
-            // Counting the files can take longer than the time limit for the start of a reply. So the result follows in the stream.
+            // A reply must begin within a time limit, and counting the files can take longer than that. So return the stream at once, and
+            // send the result on it later.
             let look = on_node(api, place, ask, nothing());
             Ok(Box::pin(stream::once_future(look).map(|data| data.map(|data| output(Out::Data(data))))))
         }
@@ -74,24 +77,26 @@ pub(super) async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: St
             let api = api.clone();
             let spawner = api.peers.spawner().clone();
             let work = async move {
-                // The person's machine sends the data only after this reply: a pipe can be read only once.
+                // The client waits for this reply before it sends the data, because the data may come from a pipe, which can be read only
+                // once.
                 let _ = sender.send(Ok(output(Out::Ready(v1::Done {})))).await;
                 let pieces = pass_on(&api, input);
                 let imported = import(api, principal, ask, pieces).await;
                 let _ = sender.send(imported.map(|data| output(Out::Data(data)))).await;
             };
-            // If the person gives up, the input ends early. Then this task still deletes what has arrived.
+            // If the user cancels the import, the input ends early. The async task is detached so that it can still delete the partial
+            // data.
             spawner.0.spawn(work).detach();
             Ok(Box::pin(replies))
         }
-        other => Err(refuse("invalid", format!("`work` is `{other}`"))),
+        other => Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
     }
 }
 
 /// Serves a manager's request. The volume must be on this node.
 ///
 /// # Errors
-/// The process that runs tasks refuses, or does not answer.
+/// The runner refuses, or does not answer.
 pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) -> Result<Outputs, Status> {
     let ask = ask_of(&mut input).await?;
     let pieces = pass_on(api, input);
@@ -102,8 +107,8 @@ pub(super) async fn here(api: &Arc<Api>, mut input: Streaming<v1::VolumeInput>) 
     Ok(Box::pin(stream::once(Ok(output(Out::Data(data))))))
 }
 
-/// Deletes the data of a volume that was given up. If `name` is `None`, deletes a repository of copies instead. Reports the result to the
-/// replica as `VolumeDeleted`.
+/// Deletes the data of a removed volume. If `name` is `None`, deletes a backup repository instead. Reports the result to the replica as
+/// `VolumeDeleted`.
 pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String>, number: u64) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();
@@ -111,7 +116,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
         let ask = v1::VolumeAsk { name: name.unwrap_or_default(), number, work: DELETE.into(), ..Default::default() };
         let done = on_node(api.clone(), (node, address), ask, nothing()).await;
         if let Err(why) = &done {
-            log::warn!("cannot delete the data of a volume that was given up, or its copies: {}", why.message());
+            log::warn!("cannot delete the data or the copies of a volume that was given up: {}", why.message());
         }
         api.replica.report(Input::VolumeDeleted { number, ok: done.is_ok() });
     };
@@ -142,7 +147,7 @@ async fn ask_of(input: &mut Streaming<v1::VolumeInput>) -> Result<v1::VolumeAsk,
     }
 }
 
-/// Receives the messages after the first one.
+/// Forwards the remaining messages of `input` into a channel, and returns the channel's receiver.
 fn pass_on(api: &Api, mut input: Streaming<v1::VolumeInput>) -> Pieces {
     let (sender, pieces) = async_channel::bounded(AHEAD);
     let pass = async move {
@@ -195,7 +200,7 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
             FILL => VolumeWork::Fill,
             DELETE => VolumeWork::Delete,
             DISK if ask.disk.is_some() => VolumeWork::Disk,
-            other => return Err(refuse("invalid", format!("`work` is `{other}`"))),
+            other => return Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
         };
         let broken =
             |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
@@ -216,12 +221,12 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
                     Some(In::Ask(_)) | None => false,
                 };
                 if !is_taken {
-                    // The runner has refused the data, and says why.
+                    // The runner has refused the data. Its answer contains the reason.
                     return Err(refused(connection.answer().await.map_err(broken)?));
                 }
             }
             if !is_complete {
-                // Wait until the runner has ended its work: the caller deletes the data that the runner leaves.
+                // The caller will delete the partial data, so first wait until the runner has stopped writing it.
                 let _ = connection.answer().await;
                 return Err(refuse("unavailable", "the data ended early"));
             }

@@ -1,7 +1,8 @@
-//! The hidden command `discod __copy`: copies a volume into its repository, or fills a new volume from there.
+//! The hidden command `discod __copy`: backs up a volume into its repository, or restores a backup into a new volume.
 //!
-//! Its standard input is the connection to the files of the repository. Descriptor 3 leads to the runner, which pauses the services of the
-//! volume.
+//! The repository is stored by the keeper, which is another node or an S3 bucket. Standard input is a socket over which this process reads
+//! and writes the repository's files. Descriptor 3 is a socket to the runner. This process uses it to ask the runner to pause the volume's
+//! services.
 
 use super::message::{ChildOrder, FileAnswer, FileAsk, FromChild, PIECE_BYTES};
 use crate::{
@@ -34,14 +35,16 @@ use std::{
 
 /// The name of the volume's folder in a snapshot.
 const FOLDER: &str = "data";
-/// A larger first copy needs a person's consent: it takes long, and the network between the nodes may cost money.
+/// If a volume is larger than this, the user must request its first copy explicitly. Such a copy takes a long time, and the traffic between
+/// the nodes may cost money.
 const UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// The maximum number of files in one folder of a repository.
 const FILES_MAX: u64 = 100_000;
-/// Copies must not slow down services. With a much lower priority, a copy would never end on a node whose processors are always busy.
+/// This process lowers its priority so that copies do not slow down services. The change is small, because at a very low priority a copy
+/// would never finish on a node whose processors are always busy.
 const NICE: i32 = 5;
 
-/// `arguments`: the path of the volume, and that of a control group for this process if there is one.
+/// `arguments` are the path of the volume and, optionally, the path of a control group for this process to enter.
 pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     syscall::tune_memory();
     let (Ok(files), Some(runner), Some(path)) =
@@ -69,7 +72,7 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
 fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut UnixStream) -> Result<CopyOutcome, String> {
     let secret = Secret(order.secret.as_bytes().try_into().map_err(|_| "the secret of the repository has a wrong length")?);
     let around = path.parent().ok_or("the volume has no folder")?;
-    // Two processes must not work on one volume.
+    // Only one process at a time may work on a volume.
     let lock = File::create(beside(path, COPY_LOCK)).map_err(|error| format!("cannot lock the volume: {error}"))?;
     match lock.try_lock() {
         Ok(()) => {}
@@ -98,8 +101,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         if on {
             paused_at = Some(began.elapsed());
         }
-        // Run at normal priority while the services are paused, because they wait for this process. Ignore errors: only root may raise its
-        // priority again.
+        // Run at normal priority while the services are paused, because they are waiting for this process. Ignore errors, because raising
+        // the priority again fails unless this process runs as root.
         let _ = syscall::lower_priority(if on { 0 } else { NICE });
         ask_runner(runner, on, order.pause_ms)
     };
@@ -126,8 +129,8 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     }))
 }
 
-/// Checks the first copy into a repository. Fails if the volume needs more than half of the keeper's free space. Also fails if the volume
-/// is large, has never been copied, and no person has asked for the copy.
+/// Checks the volume's size if the repository has no snapshot yet. Fails if the volume needs more than half of the keeper's free space.
+/// Also fails if this is the first copy of a large volume and the user has not requested it.
 fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), String> {
     let cannot = |error: io::Error| format!("cannot reach the copies: {error}");
     if !files.list("snapshots").map_err(cannot)?.is_empty() {
@@ -139,7 +142,8 @@ fn check_size(order: &ChildOrder, path: &Path, files: &mut Files) -> Result<(), 
     Err(why)
 }
 
-/// Returns why a new repository is refused, and whether the reason is a lack of space. `room`: the keeper's free bytes.
+/// If a new repository must be refused, returns the reason, and whether the cause is a lack of space. `room`: the keeper's free space in
+/// bytes.
 fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Option<(String, bool)> {
     let [has, free] = [data.bytes, room].map(|bytes| bytes.div_ceil(1 << 30));
     if data.bytes > room / 2 {
@@ -149,7 +153,7 @@ fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Opt
     waits.then(|| (format!("its first copy transfers {has} GiB or more: `disco volume backup {name}` begins it"), false))
 }
 
-/// Fills a new volume. It gets its name when all files are on the disk.
+/// Restores a snapshot into a new volume. The files go into a temporary folder, which is renamed to `path` when all files are on the disk.
 fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool) -> Result<(), String> {
     let new = beside(path, "new");
     let cannot = |error: io::Error| format!("cannot write the volume: {error}");
@@ -171,7 +175,7 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
     sync().map_err(cannot)
 }
 
-/// Finds a snapshot's full id. For earlier snapshots, the cluster keeps only a prefix of the id.
+/// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
 fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
     let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
@@ -195,7 +199,7 @@ fn ask_runner(runner: &mut UnixStream, on: bool, pause_ms: u64) -> io::Result<()
         (YES, _) => Ok(()),
         (_, true) => Err(io::Error::other("the services of the volume cannot be paused")),
         (_, false) => {
-            Err(io::Error::other("the services of the volume ran again before their data was copied: `backup.pause` allows a longer pause"))
+            Err(io::Error::other("the services of the volume resumed before their data was copied: set `backup.pause` to a longer time"))
         }
     }
 }
@@ -205,24 +209,25 @@ struct Files {
     stream: UnixStream,
     /// The keeper has too little room.
     is_full: bool,
-    /// The lock of the volume, once this process has it.
+    /// The volume's lock, once this process has acquired it.
     lock: Option<File>,
 }
 
 impl Files {
-    /// Whether a task waits to change the volume's size, or the volume's disk must leave this node.
+    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
+    /// volume's disk must leave this node.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
         if self.must_give_way() {
-            return Err(io::Error::other("the size or the node of the volume changes"));
+            return Err(io::Error::other("the volume is being resized or moved"));
         }
         send(&mut self.stream, &FromChild::Ask(ask))
     }
 
-    /// How many bytes the other node may store.
+    /// How many more bytes the keeper can store.
     fn room(&mut self) -> io::Result<u64> {
         self.ask(FileAsk::Room)?;
         let mut room = 0;
@@ -234,7 +239,7 @@ impl Files {
         Ok(room)
     }
 
-    /// The next part of an answer; `None`: it is complete.
+    /// Returns the next part of an answer, or `None` if the answer is complete.
     fn next(&mut self) -> io::Result<Option<FileAnswer>> {
         match receive(&mut self.stream)? {
             Some(FileAnswer::Done) => Ok(None),
@@ -250,7 +255,7 @@ impl Files {
 
 /// Limits the size of an answer, so that the other node cannot exhaust the memory of this process, which runs as root.
 fn check_length(length: u64, max: u64) -> io::Result<()> {
-    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sends too much")) } else { Ok(()) }
+    if length > max { Err(io::Error::new(ErrorKind::InvalidData, "the node that keeps the copies sent too much data")) } else { Ok(()) }
 }
 
 impl Place for Files {

@@ -1,7 +1,7 @@
 //! Reads an image from an archive into the store. The archive is from `docker save` or `podman save`, or it is an OCI layout.
 //!
-//! The list of contents is often the archive's last file. So each file is stored before its purpose is known. Files that no image needs are
-//! deleted later, together with unused images.
+//! The table of contents is often the archive's last file. So each file is stored before its purpose is known. Files that no image needs
+//! are deleted later, together with unused images.
 
 use super::{
     blobs::Store,
@@ -24,18 +24,18 @@ use std::{
 /// Maximum length of a chain of links.
 const LINKS_MAX: usize = 4;
 
-/// The files of an archive by their names.
+/// The files of an archive, indexed by name.
 #[derive(Default)]
 struct Contents {
     files: BTreeMap<String, Blob>,
-    /// Equal layers are often links to the first one.
+    /// The target of each link. If a layer occurs several times, archives often store the repetitions as links to the first file.
     links: BTreeMap<String, String>,
 }
 
-/// Returns the digest of the image. `wanted`: the name of the image, for an archive with several.
+/// Returns the digest of the image. If the archive contains several images, `wanted` is the name of the image to read.
 ///
 /// # Errors
-/// The archive has no such image, or it cannot be read or stored. The error is text for people.
+/// The archive has no such image, or it cannot be read or stored. The error is a message for the user.
 pub fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<Digest, String> {
     let broken = |error| format!("cannot read the archive: {error}");
     let mut tar = Tar::new(inflate(from).map_err(broken)?);
@@ -49,7 +49,7 @@ pub fn read(from: impl BufRead, store: &Store, wanted: Option<&str>) -> Result<D
             Manifest::Image { .. } => return Err("its index.json is not an index".into()),
         },
         (None, Some(list)) => contents.old_image(store, &list, wanted)?,
-        (None, None) => return Err("it is not an archive of an image; `docker save` or `podman save` makes one".into()),
+        (None, None) => return Err("it is not an image archive; `docker save` or `podman save` makes one".into()),
     };
     let record = store.learn(&digest)?;
     match record.layers.iter().find(|layer| !store.has(layer)) {
@@ -97,7 +97,8 @@ impl Contents {
         store.read(&self.find(name)?.digest, IMAGE_MANIFEST_BYTES_MAX)
     }
 
-    /// An image in the format of `docker save` before version 25. It has no manifest, so this function makes one.
+    /// Reads an image in the format that `docker save` wrote before Docker 25. This format has no OCI manifest, so this function creates
+    /// one.
     fn old_image(&self, store: &Store, list: &[u8], wanted: Option<&str>) -> Result<Digest, String> {
         #[derive(Deserialize)]
         #[serde(rename_all = "PascalCase")]
@@ -126,8 +127,14 @@ impl Contents {
 }
 
 fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, String> {
-    // An image with two names is in the list twice.
-    choices.dedup_by_key(|choice| choice.blob.digest);
+    // An image with two names appears in the list twice, so remove the duplicate.
+    choices.dedup_by(|second, first| {
+        let is_same = second.blob.digest == first.blob.digest;
+        if is_same {
+            first.names.append(&mut second.names);
+        }
+        is_same
+    });
     if let [only] = &choices[..] {
         return Ok(only.blob.digest);
     }
@@ -141,7 +148,7 @@ fn choose(mut choices: Vec<Choice>, wanted: Option<&str>) -> Result<Digest, Stri
     })
 }
 
-/// The name of a file without `.` and `..`.
+/// Normalizes a path by resolving `.` and `..`.
 fn plain(name: &str) -> String {
     let mut parts = Vec::new();
     for part in name.split('/').filter(|part| !matches!(*part, "" | ".")) {

@@ -1,15 +1,15 @@
-//! Names of images as people write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
+//! Names of images as users write them: `nginx`, `postgres:16`, `ghcr.io/acme/app`, `registry.lan:5000/app@sha256:…`.
 //!
-//! The rules are those of Docker. A name without a registry means an image of Docker Hub. If such a name has no folder either, the image is
-//! in `library/`.
+//! The rules are those of Docker. A name without a registry refers to an image on Docker Hub. If such a name has no folder either, the
+//! image is in `library/`.
 
 use crate::model::digest::Digest;
 use std::{fmt, net::Ipv4Addr, str::FromStr};
 
 const HUB: &str = "docker.io";
-/// Images that Docker itself maintains.
+/// The folder on Docker Hub for the images that Docker itself maintains.
 const HUB_FOLDER: &str = "library/";
-/// Maximum length of a name without tag and digest, and of a tag (OCI distribution specification, "Pulling manifests").
+/// The maximum lengths of a name (excluding its tag and digest) and of a tag (OCI distribution specification, "Pulling manifests").
 const NAME_BYTES_MAX: usize = 255;
 const TAG_BYTES_MAX: usize = 128;
 
@@ -25,7 +25,7 @@ pub struct ImageName {
 }
 
 impl ImageName {
-    /// The host, and perhaps the port, that answers for the registry.
+    /// Returns the host name of the registry's server, with the port if the name has one.
     pub fn host(&self) -> &str {
         if self.registry == HUB { "registry-1.docker.io" } else { &self.registry }
     }
@@ -52,7 +52,7 @@ impl FromStr for ImageName {
     type Err = String;
 
     fn from_str(text: &str) -> Result<ImageName, String> {
-        let invalid = |why: &str| format!("`{:.300}` is not a name of an image: {why}", text.escape_debug());
+        let invalid = |why: &str| format!("`{:.300}` is not a valid image name: {why}", text.escape_debug());
         if let Some((scheme, rest)) = text.split_once("://") {
             return Err(invalid(&format!("leave out `{scheme}://`: `{rest}`")));
         }
@@ -87,7 +87,7 @@ impl FromStr for ImageName {
     }
 }
 
-/// As people write it.
+/// Formats the name in the short form that users write.
 impl fmt::Display for ImageName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.registry == HUB {
@@ -116,7 +116,7 @@ fn is_host(text: &str) -> bool {
     (is_name(name) || is_address) && port.is_none_or(|port| port.parse::<u16>().is_ok())
 }
 
-/// Letters and digits, with `.`, `_`, `__` or any number of `-` between them.
+/// Whether `text` is a valid path component: lower-case letters and digits, with `.`, `_`, `__` or any number of `-` between them.
 fn is_part(text: &str) -> bool {
     let is_plain = |byte: &u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = text.as_bytes();
@@ -155,7 +155,7 @@ mod tests {
             assert_eq!(name.to_string(), shown);
         }
         let name: ImageName = format!("r.lan:80/app:1@{digest}").parse().expect("a tag and a digest");
-        assert_eq!((name.reference(), name.tag.as_deref()), (digest.clone(), Some("1")), "the digest counts");
+        assert_eq!((name.reference(), name.tag.as_deref()), (digest.clone(), Some("1")), "the digest should override the tag");
         let name: ImageName = format!("app@{digest}").parse().expect("a valid name");
         assert_eq!((name.tag.as_deref(), name.to_string()), (None, format!("app@{digest}")));
         assert_eq!("nginx".parse::<ImageName>().expect("a valid name").host(), "registry-1.docker.io");
@@ -169,7 +169,7 @@ mod tests {
             ("https://ghcr.io/a/b", "leave out `https://`"),
             ("nginx:", "is not a tag"),
             ("nginx:-1", "is not a tag"),
-            ("nginx@sha256:12", "is no SHA-256 digest"),
+            ("nginx@sha256:12", "is not a SHA-256 digest"),
             ("a//b", "expected something like"),
             ("../etc/passwd", "is not a host"),
             ("a/../b", "expected something like"),

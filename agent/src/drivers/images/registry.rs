@@ -1,7 +1,7 @@
 //! Reads from a registry (OCI distribution specification).
 //!
-//! Most registries want a token even for public images. Their first answer names the server that issues tokens. With a login, that server
-//! issues a token that may read more.
+//! Most registries require a bearer token even for public images. A registry answers the first request with 401, and names the server that
+//! issues tokens. If we send a login to that server, the token also gives access to the private images of that account.
 
 use super::{
     http::{Failure, Http, Outgoing, text},
@@ -25,11 +25,11 @@ use ureq::{
 const MANIFESTS: &str = "application/vnd.oci.image.index.v1+json, application/vnd.oci.image.manifest.v1+json, \
     application/vnd.docker.distribution.manifest.list.v2+json, application/vnd.docker.distribution.manifest.v2+json";
 const TOKEN_BYTES_MAX: u64 = 256 * 1024;
-/// How long the whole of a manifest or a token may take.
+/// The time limit for downloading a complete manifest or token.
 const SMALL_ANSWER_MAX: Duration = Duration::from_secs(60);
 const ERROR_BYTES_MAX: u64 = 16 * 1024;
 
-/// One image's repository.
+/// A client for one image's repository in a registry.
 pub struct Registry {
     http: Http,
     name: ImageName,
@@ -40,7 +40,7 @@ pub struct Registry {
     authorization: Mutex<Option<String>>,
 }
 
-/// A way to log in that a registry offers (RFC 9110, section 11.6.1).
+/// An authentication scheme that a registry offers (RFC 9110, section 11.6.1).
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Challenge {
     is_bearer: bool,
@@ -62,8 +62,8 @@ impl Registry {
         Ok(Registry { http, name, login, base, authorization: Mutex::default() })
     }
 
-    /// The digest that the image's tag stands for now; `None` if the registry does not say it. Docker Hub does not count this request as a
-    /// download.
+    /// Returns the digest to which the image's tag currently refers, or `None` if the registry's answer does not include it. This is a HEAD
+    /// request, which does not count against the download limit of Docker Hub.
     ///
     /// # Errors
     /// The registry does not answer, or refuses the request.
@@ -73,10 +73,10 @@ impl Registry {
         Ok(text(response.headers(), name).and_then(|digest| digest.parse().ok()))
     }
 
-    /// An index or a manifest. `reference`: a tag or a digest.
+    /// Downloads an index or a manifest. `reference` is a tag or a digest.
     ///
     /// # Errors
-    /// The registry does not give it.
+    /// The registry does not answer, or refuses the request.
     pub fn manifest(&self, reference: &str) -> Result<Vec<u8>, Failure> {
         let mut response = self.ask(&Method::GET, &format!("manifests/{reference}"), MANIFESTS, 0)?;
         let most = IMAGE_MANIFEST_BYTES_MAX as u64;
@@ -84,11 +84,11 @@ impl Registry {
         if json.len() as u64 > most { Err(Failure::Permanent(format!("its manifest has more than {most} bytes"))) } else { Ok(json) }
     }
 
-    /// A blob without its first `from` bytes. Also returns how many bytes were really skipped: `from`, or 0 if the registry ignored the
-    /// range.
+    /// Starts to download a blob at the offset `from`. Also returns how many bytes were actually skipped: `from`, or 0 if the registry
+    /// ignored the range.
     ///
     /// # Errors
-    /// The registry does not give it.
+    /// The registry does not answer, or refuses the request.
     pub fn blob(&self, digest: Digest, from: u64) -> Result<(BodyReader<'static>, u64), Failure> {
         let response = self.ask(&Method::GET, &format!("blobs/{digest}"), "*/*", from)?;
         let range = text(response.headers(), header::CONTENT_RANGE).unwrap_or_default();
@@ -96,7 +96,7 @@ impl Registry {
         let left_out = match (response.status().as_u16(), begins) {
             (206, Some(begins)) if begins == from => from,
             (206, _) => {
-                return Err(Failure::temporary(format!("{} sends another part of a blob than it was asked for", self.name.registry)));
+                return Err(Failure::temporary(format!("{} sent the wrong part of a blob", self.name.registry)));
             }
             _ => 0,
         };
@@ -111,7 +111,7 @@ impl Registry {
             let mut response = self.http.send(&Outgoing { method, url: &url, accept, authorization: authorization.as_deref(), from })?;
             match response.status().as_u16() {
                 200 | 206 => return Ok(response),
-                // Tokens expire after some minutes. So the first refusal only means that a new one is needed.
+                // Tokens expire after a few minutes. So the first 401 might just mean that we need a new token.
                 401 if !has_logged_in => {
                     has_logged_in = true;
                     let new = self.log_in(response.headers())?;
@@ -148,14 +148,14 @@ impl Registry {
         }
         let json = read(&mut response, TOKEN_BYTES_MAX).map_err(Failure::temporary)?;
         let answer = serde_json::from_slice::<Answer>(&json).ok().and_then(|answer| answer.token.or(answer.access_token));
-        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| Failure::Permanent(format!("{} gives no token", self.name.registry)))
+        answer.map(|token| format!("Bearer {token}")).ok_or_else(|| Failure::Permanent(format!("{} sent no token", self.name.registry)))
     }
 
     fn needs_login(&self) -> Failure {
         let ImageName { registry, .. } = &self.name;
         Failure::Permanent(match &self.login {
             Some(login) => format!("login refused: {registry} does not let `{}` read {}", login.user, self.name),
-            // Without a login, registries do not say which private images exist.
+            // Registries do not tell anonymous clients which private images exist.
             None => format!(
                 "login needed: {registry} does not show {} to everyone, or there is no such image; `disco secret set registry/{registry}` \
                  stores a login",
@@ -174,7 +174,7 @@ impl Registry {
                 _ => format!("no such image: {registry} has no {name}"),
             }),
             429 => Failure::Temporary {
-                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login, which may fetch more"),
+                why: format!("{registry} limits how much this address may fetch (rate limit); wait, or use a login to get a higher limit"),
                 wait,
             },
             408 | 500..=599 => Failure::Temporary { why: format!("{registry} answers {status}{}", reason(response)), wait },
@@ -183,7 +183,7 @@ impl Registry {
     }
 }
 
-/// What the registry says about an error, as `: text`.
+/// Returns the registry's error message with the prefix `: `, or an empty string if the response has no message.
 fn reason(response: &mut Response<Body>) -> String {
     #[derive(Deserialize)]
     struct Answer {
@@ -267,7 +267,7 @@ mod tests {
             Some((false, "x".into()))
         );
         assert_eq!(Challenge::parse("Digest realm=\"x\""), None);
-        assert_eq!(Challenge::parse("Bearer realm=\"x"), None, "it is cut off");
+        assert_eq!(Challenge::parse("Bearer realm=\"x"), None, "a truncated challenge should be rejected");
         assert_eq!(encode("repository:a/b:pull"), "repository%3Aa%2Fb%3Apull");
     }
 }

@@ -1,7 +1,8 @@
 //! Reads tar archives: the format of POSIX.1-2017 ("pax"), the older "ustar", and GNU's long names.
 //!
 //! An archive may be hostile. So the size of a file's names and attributes is limited, and everything else is streamed. We do not use the
-//! crate `tar`, because it reads a "long name" of any size into memory, and gzip makes a huge name of zeros tiny.
+//! crate `tar`, because it reads a "long name" of any size into memory. A tiny gzip file can contain a huge name that consists of zeros, so
+//! an attacker could easily exhaust the memory.
 
 use crate::model::limits::ARCHIVE_HEADER_BYTES_MAX;
 use std::io::{self, ErrorKind, Read};
@@ -14,7 +15,7 @@ pub enum Kind {
     File,
     Folder,
     Symlink,
-    /// Another name for a file that the archive has already.
+    /// Another name for a file that occurs earlier in the archive.
     HardLink,
     Fifo,
     Device,
@@ -25,29 +26,29 @@ pub enum Kind {
 pub struct Entry {
     pub path: Vec<u8>,
     pub kind: Kind,
-    /// Where a link leads to.
+    /// The target of a link.
     pub link: Vec<u8>,
     pub mode: u32,
     pub uid: u32,
     pub gid: u32,
-    /// When its content was changed, in seconds since 1970.
+    /// When its content was last modified, in seconds since 1970.
     pub modified: i64,
     /// The size of its content, in bytes.
     pub size: u64,
     pub xattrs: Vec<(Vec<u8>, Vec<u8>)>,
 }
 
-/// Reads an archive from its beginning to its end. [`Read`] gives the content of the current entry.
+/// Reads an archive sequentially. The [`Read`] implementation yields the content of the current entry.
 pub struct Tar<R> {
     from: R,
     /// What is left of the current entry's content.
     left: u64,
-    /// The zeros after it.
+    /// The number of zero bytes that pad the content to a whole block.
     padding: u64,
 }
 
 fn bad(why: &str) -> io::Error {
-    io::Error::new(ErrorKind::InvalidData, format!("not a tar archive that can be read: {why}"))
+    io::Error::new(ErrorKind::InvalidData, format!("not a readable tar archive: {why}"))
 }
 
 impl<R: Read> Tar<R> {
@@ -55,7 +56,7 @@ impl<R: Read> Tar<R> {
         Tar { from, left: 0, padding: 0 }
     }
 
-    /// What follows the archive.
+    /// Returns the underlying reader, from which the bytes after the archive can be read.
     pub fn into_inner(self) -> R {
         self.from
     }
@@ -63,7 +64,7 @@ impl<R: Read> Tar<R> {
     /// The next entry; `None` at the end of the archive.
     ///
     /// # Errors
-    /// The archive cannot be read, is damaged, or has a kind of entry that images do not have.
+    /// The archive cannot be read, is damaged, or contains an unsupported kind of entry.
     pub fn next_entry(&mut self) -> io::Result<Option<Entry>> {
         let (mut long_path, mut long_link, mut pax) = (None, None, Vec::new());
         loop {
@@ -71,7 +72,8 @@ impl<R: Read> Tar<R> {
             let Some(header) = self.header()? else { return Ok(None) };
             let size = number(&header[124..136]).ok_or_else(|| bad("a size is not a number"))?;
             match header[156] {
-                // Attributes for the next entry. Those for all entries (`g`) have only comments in practice.
+                // `L`, `K` and `x` hold long names or attributes for the next entry. `g` holds attributes for all entries. We ignore `g`,
+                // because in practice it contains only comments.
                 b'L' => long_path = Some(text(&self.extension(size)?)),
                 b'K' => long_link = Some(text(&self.extension(size)?)),
                 b'x' | b'X' => pax = self.extension(size)?,
@@ -82,7 +84,7 @@ impl<R: Read> Tar<R> {
                     entry.link = long_link.unwrap_or(entry.link);
                     apply(&pax, &mut entry)?;
                     if entry.kind == Kind::File && entry.path.ends_with(b"/") {
-                        // Archives from before POSIX have no kind for folders.
+                        // Pre-POSIX archives have no entry type for folders. They mark a folder with a trailing slash.
                         entry.kind = Kind::Folder;
                     }
                     if entry.kind != Kind::File {
@@ -105,7 +107,7 @@ impl<R: Read> Tar<R> {
         }
     }
 
-    /// The next header. `None`: the archive ends with a block of zeros, or without one.
+    /// Reads the next header. Returns `None` at the end of the archive, which is either a block of zeros or the end of the input.
     fn header(&mut self) -> io::Result<Option<[u8; BLOCK]>> {
         let mut header = [0; BLOCK];
         let mut length = 0;
@@ -121,7 +123,7 @@ impl<R: Read> Tar<R> {
         if header.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
-        // The checksum counts its own field as spaces.
+        // The checksum is computed as if the checksum field contained spaces.
         let byte = |(at, byte): (usize, &u8)| u64::from(if (148..156).contains(&at) { b' ' } else { *byte });
         if number(&header[148..156]) != Some(header.iter().enumerate().map(byte).sum()) {
             return Err(bad("a header has a wrong checksum"));
@@ -129,10 +131,10 @@ impl<R: Read> Tar<R> {
         Ok(Some(header))
     }
 
-    /// Names and attributes that do not fit into a header.
+    /// Reads an extension entry, which holds names or attributes that do not fit into a header.
     fn extension(&mut self, size: u64) -> io::Result<Vec<u8>> {
         let length = usize::try_from(size).ok().filter(|length| *length <= ARCHIVE_HEADER_BYTES_MAX);
-        let length = length.ok_or_else(|| bad(&format!("names and attributes of a file take {size} bytes")))?;
+        let length = length.ok_or_else(|| bad(&format!("a file's names and attributes are too long ({size} bytes)")))?;
         let mut bytes = vec![0; length];
         self.from.read_exact(&mut bytes)?;
         self.padding = padding(size);
@@ -196,7 +198,7 @@ fn read_header(header: &[u8; BLOCK]) -> Entry {
     }
 }
 
-/// A number in octal digits, or in GNU's format for large numbers: base 256, marked by the first bit.
+/// A number in octal digits, or in GNU's format for large numbers (base 256, indicated by the top bit of the first byte).
 fn number(field: &[u8]) -> Option<u64> {
     if field[0] & 0x80 != 0 {
         let first = u64::from(field[0] & 0x7f);
@@ -210,7 +212,7 @@ fn text(field: &[u8]) -> Vec<u8> {
     field.iter().copied().take_while(|byte| *byte != 0).collect()
 }
 
-/// Applies records of the form `LENGTH KEY=VALUE\n`. The length includes itself.
+/// Applies records of the form `LENGTH KEY=VALUE\n`. `LENGTH` is the size of the whole record, including the length field.
 fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
     while !records.is_empty() {
         let malformed = || bad("an attribute of a file is malformed");
@@ -220,7 +222,7 @@ fn apply(mut records: &[u8], entry: &mut Entry) -> io::Result<()> {
         records = &records[length..];
         let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
         let (key, value) = (&record[..equals], &record[equals + 1..]);
-        // Times have a fraction, which we do not keep.
+        // Timestamps may have a fractional part, which we discard.
         let whole = || std::str::from_utf8(value).ok().and_then(|text| text.split('.').next()?.parse::<i64>().ok()).ok_or_else(malformed);
         let positive = || whole().and_then(|number| u64::try_from(number).map_err(|_| malformed()));
         match key {
@@ -271,13 +273,13 @@ mod tests {
         let mut posix = header("name", b'0', 0);
         posix[257..263].copy_from_slice(b"ustar\0");
         posix[345..351].copy_from_slice(b"folder");
-        // 2^33, which has too many octal digits for most writers.
+        // The size is 2^33. It is written in base 256, because its octal form has too many digits for most tar programs.
         posix[124..136].copy_from_slice(&[0x80, 0, 0, 0, 0, 0, 0, 2, 0, 0, 0, 0]);
         sign(&mut posix);
         let mut long = [header("././@LongLink", b'L', 200), [b'n'; 199].to_vec(), vec![0; 313]].concat();
         long.extend(header("cut off", 0, 0));
         let archive = [header("old/", 0, 0), long, posix].concat();
-        let found = entries(&archive).expect_err("the last file is missing");
+        let found = entries(&archive).expect_err("reading should fail, because the last file has no content");
         assert!(found.to_string().contains("within a file"), "{found}");
         let mut tar = Tar::new(&archive[..]);
         let mut next = || tar.next_entry().expect("the archive is valid").expect("the archive has another entry");
@@ -305,11 +307,11 @@ mod tests {
                 let at = chance(damaged.len());
                 damaged[at] = [0, b' ', b'0', b'9', b'=', b'\n', 0x80, 0xff][chance(8)];
             }
-            // With a right checksum, the reader also parses the damaged fields.
+            // Repair the checksums, so that the reader goes on to parse the damaged fields.
             damaged.chunks_mut(BLOCK).step_by(2).for_each(sign);
             damaged.truncate(whole.len() - chance(2) * chance(whole.len()));
             understood += usize::from(entries(&damaged).is_ok());
         }
-        assert!((1..20_000).contains(&understood), "{understood} archives are understood");
+        assert!((1..20_000).contains(&understood), "expected some, but not all, archives to parse; {understood} did");
     }
 }

@@ -1,4 +1,4 @@
-//! Accepts the connections of visitors, and speaks TLS, HTTP/1.1 and HTTP/2 with them.
+//! Accepts connections from visitors, and handles TLS, HTTP/1.1 and HTTP/2 on these connections.
 
 use super::{links::Stream, proxy::Front, shared::Shared, visitors::Visitor};
 use crate::model::limits::{ANSWER_PIECE_BYTES, REQUEST_HEAD_BYTES_MAX, REQUESTS_PER_VISITOR_MAX};
@@ -35,10 +35,10 @@ const ACCEPT_AGAIN: Duration = Duration::from_millis(100);
 const ALIVE: Duration = Duration::from_secs(60);
 const WINDOW_BYTES: u32 = 64 * 1024;
 
-/// The settings for visitors' TLS. Older browsers and programs need TLS 1.2.
+/// The TLS settings for visitors' connections. Older browsers and programs need TLS 1.2.
 ///
 /// # Errors
-/// The system gives no random numbers.
+/// The system's random number generator has failed.
 pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
     let mut config = ServerConfig::builder_with_provider(Arc::new(default_provider()))
         .with_protocol_versions(&[&TLS12, &TLS13])
@@ -46,14 +46,14 @@ pub fn tls(shared: &Shared) -> io::Result<TlsAcceptor> {
         .with_no_client_auth()
         .with_cert_resolver(shared.live.clone());
     config.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec()];
-    // Visitors keep the tickets with which they continue a session, so that sessions need no memory here.
+    // Sessions are resumed with tickets, which the visitors store. So this process needs no memory for a session cache.
     config.ticketer = Ticketer::new().map_err(io::Error::other)?;
     config.session_storage = Arc::new(NoServerSessionStorage {});
     config.send_tls13_tickets = 1;
     Ok(Arc::new(config).into())
 }
 
-/// `tls`: `None` for connections that are not encrypted.
+/// Accepts and serves connections on `listener`. `tls` is `None` for plain HTTP.
 pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Option<TlsAcceptor>) {
     loop {
         let Ok((stream, from)) = listener.accept().await else {
@@ -68,11 +68,11 @@ pub async fn accept(shared: Arc<Shared>, listener: Async<TcpListener>, tls: Opti
 async fn serve(shared: Arc<Shared>, stream: Async<TcpStream>, visitor: Arc<Visitor>, leave: Receiver<()>, tls: Option<TlsAcceptor>) {
     // Ignore errors: this option only improves speed.
     let _ = stream.get_ref().set_nodelay(true);
-    // Without keepalive, the quiet WebSocket of a visitor who has lost the network would keep its place for ever.
+    // Without keepalive, an idle WebSocket whose visitor has gone offline would count against the connection limit for ever.
     let _ = sockopt::set_socket_keepalive(&stream, true);
     let _ = sockopt::set_tcp_keepidle(&stream, ALIVE);
     let front = Front { shared, visitor, secure: None };
-    // Each future is boxed. Otherwise every connection would need as much memory as the largest of them.
+    // Each future is boxed. Otherwise every connection would need as much memory as the largest future.
     let Some(tls) = tls else { return Box::pin(serve_http1(Box::new(stream), front, leave)).await };
     let Some(Ok(stream)) = Box::pin(with_timeout(HANDSHAKE, tls.accept(stream))).await else { return };
     let session = stream.get_ref().1;
@@ -123,7 +123,7 @@ async fn serve_http2(stream: Box<dyn Stream>, front: Front, leave: Receiver<()>)
     }
 }
 
-/// Waits for the end of the connection. Returns `true` if it must make room for others before that.
+/// Waits until the connection ends, or until it is asked to close in order to make room for others. Returns `true` in the second case.
 async fn must_leave(ended: impl Future<Output = ()>, leave: &Receiver<()>) -> bool {
     let ended = async {
         ended.await;

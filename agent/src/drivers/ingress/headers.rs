@@ -1,4 +1,4 @@
-//! The header lines of a request and its answer: what a visitor may say, and what a task may see.
+//! Checks and rewrites the HTTP headers of requests and responses that pass between a visitor and a task.
 
 use http::{
     HeaderMap, HeaderName, HeaderValue, Version,
@@ -8,11 +8,12 @@ use http::{
 };
 use std::net::IpAddr;
 
-/// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` also removes the headers that `Connection` names.
+/// These headers describe one connection, not the request (RFC 9110, 7.6.1). `clean` removes them, along with any headers that are listed
+/// in `Connection`.
 const OF_ONE_CONNECTION: [&str; 8] =
     ["connection", "keep-alive", "proxy-connection", "proxy-authorization", "te", "transfer-encoding", "upgrade", "expect"];
-/// Only this process may set these headers, so a visitor's values are removed. As an exception, `proxy` accepts `X-Forwarded-Proto: https`
-/// from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
+/// Only this process may set these headers, so any values sent by a visitor are removed. As an exception, `proxy` accepts
+/// `X-Forwarded-Proto: https` from visitors. Many frameworks read `X_Real_IP` as `X-Real-IP`, so both forms are removed.
 const OURS: [&str; 6] = ["x-forwarded-for", "x-forwarded-proto", "x-forwarded-host", "x-forwarded-port", "x-real-ip", "forwarded"];
 
 /// The host that a request names.
@@ -24,7 +25,7 @@ pub struct Host {
 }
 
 impl Host {
-    /// `None`: the request names no host, several, or one that cannot exist.
+    /// Returns `None` if the request names no host, several hosts, or an invalid host.
     pub fn of(parts: &Parts) -> Option<Host> {
         let mut named = parts.headers.get_all(HOST).iter();
         let authority = match (parts.uri.authority(), named.next(), named.next()) {
@@ -47,8 +48,8 @@ impl Host {
     }
 }
 
-/// Whether another program could disagree with this process about where the request ends. Attackers use this to smuggle requests (RFC 9112,
-/// 6.1 and 11.2).
+/// Whether another program could disagree with this process about where the request ends. Attackers exploit such disagreements to smuggle
+/// requests (RFC 9112, 6.1 and 11.2).
 pub fn has_two_lengths(parts: &Parts) -> bool {
     let has = |name| parts.headers.contains_key(name);
     has(TRANSFER_ENCODING) && (has(CONTENT_LENGTH) || parts.version != Version::HTTP_11)
@@ -77,7 +78,7 @@ pub fn for_task(parts: &mut Parts, host: &Host, visitor: IpAddr, is_secure: bool
     for name in foreign {
         parts.headers.remove(name);
     }
-    // HTTP/2 may cut cookies into several lines, HTTP/1.1 has one (RFC 9113, 8.2.3).
+    // HTTP/2 may split the cookies into several headers, but HTTP/1.1 allows only one, so join them (RFC 9113, 8.2.3).
     let cookies: Vec<&[u8]> = parts.headers.get_all(COOKIE).iter().map(HeaderValue::as_bytes).collect();
     if cookies.len() > 1
         && let Ok(whole) = HeaderValue::from_bytes(&cookies.join(&b"; "[..]))

@@ -1,4 +1,4 @@
-//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the right to open them.
+//! Opens the ports for visitors on behalf of the process `discod ingress`, which lacks the privileges to open them itself.
 
 use crate::drivers::{
     links::{self, Place},
@@ -11,17 +11,17 @@ use std::{
     ops::Range,
 };
 
-/// The standard port, and a range of fallback ports that an ordinary user may open. The fallback ports are rarely used ones, so that common
-/// ports like 8080 stay free for the services on a person's own machine.
+/// The standard port, and a range of fallback ports that an ordinary user may open. We chose unusual fallback ports, so that common ports
+/// like 8080 stay free for other services on a developer's machine.
 type Ports = (u16, Range<u16>);
 const HTTP: Ports = (80, 8880..8900);
 const HTTPS: Ports = (443, 8843..8863);
 
-/// Opens the port for HTTP or HTTPS. On a person's own machine, this may use a fallback port, because no public name points to that machine
-/// anyway.
+/// Opens the port for HTTP or HTTPS. On a developer's machine, this function may use a fallback port if the standard port is not available.
+/// That does no harm, because no public name points to such a machine.
 ///
 /// # Errors
-/// The text says which port cannot be opened, and which program uses it.
+/// The port cannot be opened. The error names the port, and the program that is using it.
 pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     let (usual, others) = if secure { HTTPS } else { HTTP };
     let addresses = addresses(&place.host);
@@ -40,8 +40,8 @@ pub async fn open(place: &Place, secure: bool) -> io::Result<TcpListener> {
     Err(io::Error::other(format!("cannot open port {usual}: {failure}")))
 }
 
-/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, to which
-/// browsers resolve `localhost`. Several such nodes can share a machine, so each gets a different port.
+/// The addresses to listen on: normally all addresses of the machine. A node with a loopback address listens only on 127.0.0.1, because
+/// browsers resolve `localhost` to that address. If several such nodes share a machine, each gets a different port.
 fn addresses(host: &str) -> Vec<IpAddr> {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(host) if host.is_loopback() => vec![Ipv4Addr::LOCALHOST.into()],
@@ -56,7 +56,7 @@ async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<Tc
         let address = SocketAddr::new(*address, port);
         last = match TcpListener::bind(address) {
             Ok(socket) => return Ok(socket),
-            // Perhaps only the runner has the right to open ports below 1024.
+            // Ask the runner, which may have the right to open ports below 1024 even though the daemon does not.
             Err(error) if error.kind() == ErrorKind::PermissionDenied && place.is_service => {
                 match links::ask(&place.runner, LinkRequest::Listen { address: address.to_string() }).await {
                     Ok((_, Some(socket))) => return Ok(socket.into()),
@@ -66,7 +66,7 @@ async fn listen(place: &Place, addresses: &[IpAddr], port: u16) -> io::Result<Tc
             }
             Err(error) => port_holder::explain(error, port),
         };
-        // The program that uses the port usually uses it at the other addresses too.
+        // Do not try the remaining addresses. A program that occupies the port usually occupies it at all addresses.
         if last.kind() == ErrorKind::AddrInUse {
             break;
         }

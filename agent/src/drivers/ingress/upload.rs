@@ -13,7 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// When the last part of an upload arrived. An upload may take hours, as long as more data arrives.
+/// When the last part of an upload arrived. An upload has no total time limit. It times out only if no more data arrives.
 pub struct Progress {
     begun: Instant,
     /// Milliseconds after `begun`.
@@ -29,7 +29,7 @@ impl Progress {
         self.moved.store(self.begun.elapsed().as_millis() as u64, Relaxed);
     }
 
-    /// Returns when no data has arrived for this long.
+    /// Waits until no data has arrived for the duration `limit`.
     pub async fn until_stuck(&self, limit: Duration) {
         loop {
             let rests = self.begun.elapsed().saturating_sub(Duration::from_millis(self.moved.load(Relaxed)));
@@ -39,7 +39,7 @@ impl Progress {
     }
 }
 
-/// What a task gets: the visitor's body, or nothing. A request without a body can be sent again.
+/// The request body that is sent to a task: the visitor's upload, or nothing. A request without a body can be sent again.
 pub enum Outgoing {
     Upload(Incoming, Arc<Progress>),
     Nothing,

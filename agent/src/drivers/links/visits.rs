@@ -15,7 +15,7 @@ use std::{
     rc::Rc,
 };
 
-/// Answers each [`Visit`] on the socket that comes with it.
+/// Answers each [`Visit`]. The answer goes to the socket that was sent along with the `Visit`.
 ///
 /// # Errors
 /// The other process has closed the connection.
@@ -41,7 +41,7 @@ async fn connect(shared: Rc<Shared>, visit: Visit, stream: Async<UnixStream>) ->
         Err(error) => return refuse(&stream, &error.to_string()).await,
     };
     shared.facts.borrow_mut().opened("", &visit.target);
-    // The block keeps `?` from leaving this function before the connection is counted as closed.
+    // Inside this async block, `?` leaves only the block. So `closed` below is called even after an error.
     let relayed = async {
         match upstream {
             // Pass the socket on, so that `discod ingress` talks to the task directly.

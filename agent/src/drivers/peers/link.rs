@@ -27,7 +27,7 @@ const QUEUE_BATCHES: usize = 64;
 const QUEUE_BYTES: usize = 512 * 1024;
 const PAUSE_MIN: Duration = Duration::from_millis(50);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// If a stream was open for at least this long, its connection worked. So begin again with the shortest pause when it breaks.
+/// A stream that stayed open for this long counts as healthy. When such a stream breaks, the pause is reset to its minimum.
 const HEALTHY: Duration = Duration::from_secs(1);
 
 /// The connection to one node. Dropping it closes the stream.
@@ -49,8 +49,8 @@ impl Link {
         Link { address: address.to_owned(), channel, used: Instant::now(), queue, queued_bytes, _carrier: spawner.0.spawn(carrier.run()) }
     }
 
-    /// Queues messages in batches, each small enough for one gRPC message. `false`: the queue was full and at least one message was
-    /// dropped.
+    /// Queues messages in batches, each small enough for one gRPC message. Returns `false` if the queue was full and at least one message
+    /// was dropped.
     pub fn push(&self, to: MemberId, messages: Vec<Vec<u8>>, clocks: Clocks) -> bool {
         let mut all_taken = true;
         let empty = || RaftBatch {
@@ -78,7 +78,7 @@ impl Link {
         if self.queued_bytes.load(Ordering::Relaxed) + size > QUEUE_BYTES {
             return false;
         }
-        // Count the bytes before queueing: the carrier may remove the batch at once.
+        // Increase the counter before queueing the batch, because `Carrier` may take the batch and decrease the counter immediately.
         self.queued_bytes.fetch_add(size, Ordering::Relaxed);
         let taken = self.queue.try_send(batch).is_ok();
         if !taken {

@@ -1,4 +1,4 @@
-//! Sends this node's regular report, and learns from the answer who leads and which nodes are managers.
+//! Sends this node's regular report, and learns from the answer which node is the leader and which nodes are managers.
 
 use super::{Peers, visit::Visit};
 use crate::{
@@ -19,10 +19,11 @@ use proto::{PEER_REJECTED_OUR_CERTIFICATE, WE_REJECTED_PEER_CERTIFICATE, v1};
 use std::time::{Duration, Instant};
 use tonic::{Code, Status};
 
-/// How many addresses one report tries. The seeds must get their turn, even if each manager has several former addresses.
+/// How many addresses one report tries. The limit is high so that the seed addresses (those given to this node for joining) are also tried,
+/// even if each manager has several former addresses.
 const TRIES_MAX: usize = 32;
 
-/// Records that the leader answers at one of this node's seed addresses, but not at the address that it advertises.
+/// Records that the leader answers at one of this node's seed addresses, but not at the leader's advertised address.
 pub(super) struct Detour {
     advertised: String,
     instead: ManagerAddress,
@@ -32,9 +33,10 @@ pub(super) struct Detour {
 /// After this time, the leader's own address is tried again.
 const DETOUR_FOR: Duration = Duration::from_secs(10);
 
-/// Asks the nodes in order until a manager answers. A node that only knows the leader redirects us there; we keep that
-/// answer in case no manager answers. If we asked an address without knowing its node, we use only the managers that the
-/// answer names, and ask them by node id. `others` are asked last, and must prove that they are managers.
+/// Sends the report to the nodes in `try_in_order`, one after the other, until a manager answers. A node may answer with just the leader's
+/// address. We then try the leader next, and fall back to returning that address if no manager answers. If we do not know which node is at
+/// an address, we cannot verify the answer. We then take only the managers' ids and addresses from it, and ask those managers directly,
+/// verifying their identity. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
 pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
@@ -57,9 +59,9 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
         let known = way.node.is_some_and(|node| managers.contains(&node));
         match ask(peers, &report, &Visit { way: way.clone(), known }).await {
             Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
-                let members: Vec<ManagerAddress> = managers.into_iter().map(|peer| ManagerAddress::to(peer.node, peer.address)).collect();
-                left.extend(members.iter().filter(|member| member.node != Some(report.node)).cloned());
-                peers.0.replica.report(Input::MembersNamed(members));
+                let other_members = managers.iter().filter(|peer| peer.node != report.node);
+                left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
+                peers.0.replica.report(Input::MembersNamed(managers));
             }
             Ok(Input::ReportAnswered { leader: Some((leader, at)), managers, .. }) if way.node.is_none() => {
                 // If the answer names managers, the leader itself has answered. It may be reachable only at this address, and not at the
@@ -82,19 +84,23 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
                 }
                 return answer;
             }
-            Err(status) if code_of(&status) == "removed" && way.node.is_some() => return Input::Removed,
+            // Accept this answer from a seed address too, because the server there has proved that it is a manager. If all managers that
+            // this node knows have moved or are gone, it can learn of its removal only from the seeds.
+            Err(status) if code_of(&status) == "removed" => return Input::Removed,
             Err(status) if code_of(&status) == DOUBLED => {
                 peers.0.replica.report(Input::Doubled(way.node));
-                // If the leader has refused, this node may only have a new address. A second visit with `doubled` would be refused, too.
+                // `DOUBLED` means that another process seems to report with this node's identity. If another node (the leader) says so, the
+                // cause may just be that this node has a new address. Stop here, because a second report with `doubled` set would be
+                // refused too.
                 if !report.doubled && way.node.is_some_and(|node| node != report.node) {
                     return best;
                 }
-                // Go on, so that the leader hears of this process and can name it in the status.
+                // Continue with `doubled` set, so that the leader learns about this duplicate process and can show it in the status.
                 report.doubled = true;
             }
             Err(status) => {
                 log::debug!("report to {}: {}", way.address, status.message());
-                // Report the peer as unreachable. A node that only receives Raft messages would otherwise not notice this.
+                // Report the peer as unreachable. A node that receives Raft messages but sends none has no other way to notice the failure.
                 if let (Some(node), Code::Unavailable | Code::DeadlineExceeded) = (way.node, status.code()) {
                     peers.0.replica.report(Input::Unreachable { node });
                     if code_of(&status).is_empty() {
@@ -109,7 +115,8 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
         }
         asked.push(way);
     }
-    // Unreachable nodes may come back, but rejected certificates stay rejected: warn only if every node asked rejected them.
+    // Unreachable nodes may come back, but rejected certificates stay rejected. So warn only if the certificate check failed with every
+    // node that we asked.
     if let Some(why) = strangers.last().filter(|_| strangers.len() == asked.len()) {
         peers.note_rejected(true, why);
     }
@@ -123,7 +130,7 @@ fn none_of(leader: Option<(NodeId, String)>) -> Input {
 }
 
 impl Peers {
-    /// Returns the address to use instead of `address`, if the leader advertises `address` but did not answer there a moment ago.
+    /// If the leader advertises `address` but recently failed to answer there, returns the address to use instead.
     fn detour_of(&self, address: &str) -> Option<ManagerAddress> {
         let detour = self.0.detour.lock().expect("no code that holds this lock can panic");
         detour.as_ref().filter(|detour| detour.advertised == address && detour.until > Instant::now()).map(|detour| detour.instead.clone())
@@ -143,7 +150,8 @@ async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Sta
     let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
     if let Some(node) = visit.way.node {
         let mut log: LogFacts = from_proto::records("log", &reply.log)?;
-        // An older build says nothing about its log. Only a leader names both the leader and the managers.
+        // An older release does not set `log.leads`, so derive the value from the reply. Only a leader names both the leader and the
+        // managers.
         let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
         log.leads |= leads;
         if leads {

@@ -1,4 +1,5 @@
-//! Which server a report may reach: the choice depends on how this node learned the address.
+//! Decides which certificate a server must present before this node sends it a report. The requirement depends on how this node learned the
+//! server's address.
 
 use crate::{drivers::pki::Expected, model::query::ManagerAddress};
 
@@ -6,7 +7,7 @@ use crate::{drivers::pki::Expected, model::query::ManagerAddress};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Visit {
     pub way: ManagerAddress,
-    /// Whether the node to ask was already known as a manager before this report.
+    /// Whether we already knew before this report that the node is a manager.
     pub known: bool,
 }
 

@@ -1,9 +1,9 @@
-//! Turns a caller into a `Principal`.
+//! Authenticates the caller of a request, and returns its identity as a `Principal`.
 //!
-//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA
-//! signed the certificate. This file then checks the caller against local copies of the replicated lists of nodes and
-//! administrators. So a node or administrator removed from the lists is refused even on an open connection. The same holds
-//! for an administrator whose CA is no longer trusted.
+//! At the start of the connection, TLS has checked that the caller holds its certificate's key, and that the cluster's CA signed the
+//! certificate. This file then checks the caller against local copies of the replicated lists of nodes and administrators. So once a node
+//! or administrator has been removed from the lists, even its open connections are refused. An administrator whose CA is no longer trusted
+//! is also refused on an open connection.
 
 use super::{
     admin_id,
@@ -25,7 +25,7 @@ pub struct CallerVerifier {
     cluster: ClusterId,
     /// The trusted CAs, and the node list.
     trust: Arc<Trust>,
-    /// The user who may use `control.sock` in addition to root.
+    /// The only user besides root who may use `control.sock`.
     own_uid: u32,
 }
 
@@ -38,7 +38,7 @@ pub struct Admitted {
     pub manager: bool,
 }
 
-/// Part of the refusal when the administrator is not on the list.
+/// Part of the refusal message when the administrator is not on the list.
 pub const UNKNOWN_ADMIN: &str = "does not know the administrator of this certificate";
 
 /// Why a caller is refused.
@@ -51,14 +51,14 @@ pub enum Refusal {
     #[error("node {0} is not a node of this cluster")]
     Unknown(NodeId),
     /// The node list has a different key for the node.
-    #[error("node {0} shows another key than the one in the cluster's list")]
+    #[error("node {0} presents a different key than the one in the cluster's list")]
     OtherKey(NodeId),
     /// The certificate has expired: a connection may outlive the certificate with which it began.
     #[error("the certificate has expired")]
     Expired,
     #[error("this administrator's certificate was revoked")]
     Revoked,
-    /// The list does not contain the administrator, but the lists of other nodes may be newer.
+    /// This node's list does not contain the administrator. Other nodes may have a newer list that does.
     #[error("this node {words}: the certificate was revoked long ago, or issued a moment ago", words = UNKNOWN_ADMIN)]
     Unlisted,
     /// The certificate cannot be read, or this build does not know its kind.
@@ -70,7 +70,8 @@ pub enum Refusal {
 }
 
 impl CallerVerifier {
-    /// Until `update`, the node list is empty: only administrators, joining nodes, and root and `own_uid` on `control.sock` are accepted.
+    /// The node list is empty until the first call of `update`. Until then, the only accepted callers are administrators, joining nodes
+    /// and, on `control.sock`, root and `own_uid`.
     pub fn new(cluster: ClusterId, trust: Arc<Trust>, own_uid: u32) -> CallerVerifier {
         CallerVerifier { cluster, trust, own_uid }
     }
@@ -117,7 +118,8 @@ impl CallerVerifier {
         }
     }
 
-    /// The list contains the keys of all administrators, whatever their certificates allow.
+    /// Checks a key against the list of administrators. The list covers both full administrators and those whose certificate only allows
+    /// deploying a project.
     fn check_admin(&self, id: &str, key: &[u8], principal: Principal) -> Result<Admitted, Refusal> {
         let ids = [id.parse().unwrap_or_default(), admin_id(key)];
         let admitted = self.access().authorities.admins.as_ref().map_or(Ok(()), |admins| admins.admit(key, ids));
@@ -183,7 +185,7 @@ mod tests {
             (caller(None, Some(1001)), Err("user 1001 may not administer this node; only root and the node's own user may")),
             (caller(node(1, &key), None), admitted(Principal::Node(NodeId(1)), true)),
             (caller(node(2, &key), None), admitted(Principal::Node(NodeId(2)), false)),
-            (caller(node(2, &other_key), None), Err("node 0000000000000002 shows another key than the one in the cluster's list")),
+            (caller(node(2, &other_key), None), Err("node 0000000000000002 presents a different key than the one in the cluster's list")),
             (caller(node(3, &key), None), Err("node 0000000000000003 was removed from the cluster")),
             (caller(node(4, &key), None), Err("node 0000000000000004 is not a node of this cluster")),
             (caller(admin(wall_ms()), None), admitted(Principal::Admin, false)),

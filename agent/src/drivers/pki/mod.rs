@@ -2,12 +2,12 @@
 //!
 //! Each cluster has its own certificate authority (CA); every join token contains the digest of the CA's certificate. Each
 //! node has an ed25519 key. Its certificate names the node and the cluster. Nodes accept each other based on the replicated node list, and
-//! ignore the validity period. So a node with an expired certificate still works, and a removed node is refused although its certificate is
-//! still valid.
+//! ignore the certificates' validity periods. So a node with an expired certificate still works, and a removed node is refused even if its
+//! certificate is still valid.
 //!
-//! `trust` holds the certificates that TLS shows and accepts, and can change them while the sockets stay open. `expected`
-//! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other files are the
-//! parts: the CA, certificate requests, reading and checking certificates, files, tokens.
+//! The module `trust` holds the certificates that TLS presents and accepts, and can change them while the sockets stay open. `expected`
+//! defines which server may answer each connection. `access` turns a caller into a `Principal`. The other modules are building blocks: the
+//! CA, certificate requests, reading and checking certificates, files, tokens.
 
 mod access;
 mod ca;
@@ -71,7 +71,7 @@ pub fn random_bytes<const N: usize>() -> [u8; N] {
     bytes
 }
 
-/// A random number, evenly distributed from 0 to 1, for delays that an attacker must not predict.
+/// A uniformly distributed random number from 0 to 1, for delays that an attacker must not be able to predict.
 pub fn random_fraction() -> f32 {
     f32::from(u16::from_be_bytes(random_bytes())) / f32::from(u16::MAX)
 }

@@ -1,9 +1,8 @@
 //! The `local` provider: an instance is a detached `discod` on a loopback address of its own.
 //!
-//! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: this
-//! process forks, prints the child's pid and exits. The child waits for one byte, which we send after we have written its
-//! `pid` file. If we die before that, the child reads the end of the pipe instead, and exits. So no instance ever runs
-//! without a record.
+//! The instance outlives the process that started it. To start it, we run `discod --detach --await-record --config F`: that command forks,
+//! prints the child's pid and exits. The child waits for one byte, which we send after we have written its `pid` file. If we die before
+//! that, the child reads EOF instead, and exits. So no instance ever runs without a `pid` file.
 
 use super::{
     Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, file, first_operation,
@@ -36,9 +35,9 @@ use std::{
 
 /// The time between SIGTERM and SIGKILL.
 const STOP_TIMEOUT: Duration = Duration::from_secs(5);
-/// A daemon that works sends its first bytes on a new connection within this time, even on a busy machine.
+/// How long to wait for a daemon's first bytes on a new connection. This is enough for a working daemon, even on a busy machine.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
-/// How many addresses share their first three numbers.
+/// How many addresses share their first three octets.
 const PER_NET: u32 = 250;
 
 /// Creates, starts and ends the instances of one project folder. All calls block: they start processes and wait for them.
@@ -51,9 +50,10 @@ pub struct LocalProvider {
     program: PathBuf,
 }
 
-/// The address of an instance: 127.a.b.c. a (64 to 254) and b depend on the cluster's id, so that several clusters can run side by side.
+/// The address of an instance, of the form `127.a.b.c`. The octets `a` (64 to 254) and `b` depend on the cluster's id, so that several
+/// clusters can run side by side.
 pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
-    // Cluster ids are random, so their low bits differ as much as any others.
+    // Cluster ids are random, so a simple remainder is evenly distributed.
     let a = 64 + cluster.0 % 191;
     let b = (cluster.0 / 191 + u64::from(ordinal / PER_NET)) % 256;
     let c = ordinal % PER_NET + 1;
@@ -63,8 +63,8 @@ pub fn address_of(cluster: ClusterId, ordinal: u32) -> String {
 impl LocalProvider {
     /// `root` is the project's `.disco` folder. New instances get a copy of `program`, a `discod`.
     pub fn new(root: PathBuf, cluster: ClusterId, cluster_name: String, program: PathBuf) -> LocalProvider {
-        // Instances run in `/`, so the path must be absolute. An instance names the root relative to its own folder, so we
-        // also resolve `..`: otherwise the path would grow each time one instance starts another.
+        // Instances run in `/`, so the path must be absolute. Also resolve `..`, because an instance's configuration gives the root as
+        // `../..` from the instance's folder. Otherwise the path would grow each time one instance starts another.
         let root = std::fs::canonicalize(&root).or_else(|_| std::path::absolute(&root)).unwrap_or(root);
         LocalProvider { instances: Instances::in_project(&root), root, cluster, cluster_name, program }
     }
@@ -102,7 +102,7 @@ impl LocalProvider {
     fn end(&self, folder: &Folder) -> Result<(), ProviderError> {
         let process = self.process_of(folder)?;
         let own = process.as_ref().filter(|process| process.is_ours());
-        // End the daemon first, so that it cannot start a task while we end them. If we are that daemon, we end ourselves last.
+        // End the daemon first, so that it cannot start a task while we end the tasks. If we are that daemon, we end ourselves last.
         if let (Some(process), None) = (&process, own) {
             process.end(STOP_TIMEOUT).map_err(|source| ProviderError::End { id: folder.id.clone(), pid: process.pid, source })?;
         }
@@ -205,8 +205,8 @@ impl Provider for LocalProvider {
         // Write the tombstone first: from now on a repeated launch is refused, even if we die now.
         self.instances.mark_terminated(&folder)?;
         if self.process_of(&folder)?.is_some_and(|process| process.is_ours()) {
-            // A daemon cannot wait for its own end, so it only asks itself to end. The next leader repeats this call, and
-            // that removes the folder.
+            // A daemon cannot wait for its own exit, so it only sends itself SIGTERM. The next leader repeats this call from another
+            // process, and then removes the folder.
             return self.end(&folder);
         }
         self.end(&folder)?;
@@ -218,14 +218,14 @@ impl Provider for LocalProvider {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "move an address" })
     }
 
-    /// There is never a drift, because only this provider writes to the folders.
+    /// There is never any drift, because only this provider writes to the folders.
     fn drift(&self, _: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {
         Ok(Vec::new())
     }
 }
 
 /// Whether a daemon's socket accepts connections but then sends nothing. An HTTP/2 server sends its settings without waiting for a request
-/// (RFC 9113, 3.4), so we need not send one.
+/// (RFC 9113, 3.4), so we need not send a request.
 fn hangs(socket: &Path) -> bool {
     // If nothing listens, the daemon is still starting, or already ending.
     let Ok(path) = SocketPath::of(socket) else { return false };
@@ -243,7 +243,7 @@ fn hangs(socket: &Path) -> bool {
     })
 }
 
-/// Starts the folder's program, as the top of this file describes. On return the process is recorded and runs.
+/// Starts the folder's program, as described at the top of this file. On return, the process is recorded and running.
 fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     let mut command = Command::new(folder.program());
     // Environment variables override the configuration file, so this process's `DISCO_` variables would configure the new instance. Remove
@@ -251,8 +251,8 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     for (name, _) in std::env::vars_os().filter(|(name, _)| name.as_encoded_bytes().starts_with(b"DISCO_") && name != "DISCO_LOG") {
         command.env_remove(name);
     }
-    // glibc keeps the stacks of ended threads for reuse: 0.6 MB on a node that has started many tasks. Only this variable turns that off,
-    // and the node's other processes inherit it. musl, which releases use, keeps no stacks.
+    // glibc caches the stacks of finished threads, which costs 0.6 MB on a node that has started many tasks. This variable is the only way
+    // to turn the cache off, and the node's other processes inherit it. Release builds use musl, which has no such cache.
     if std::env::var_os("GLIBC_TUNABLES").is_none() {
         command.env("GLIBC_TUNABLES", "glibc.pthread.stack_cache_size=0");
     }
@@ -261,7 +261,7 @@ fn spawn(folder: &Folder, log: std::fs::File) -> io::Result<()> {
     let mut starter = probe::spawn_new(&mut command)?;
     let (go, said) = (starter.stdin.take(), starter.stdout.take());
     let mut line = String::new();
-    // The child keeps this pipe open for a moment, so read one line, not to the end. A pid is short.
+    // The child keeps this pipe open for a moment, so read one line instead of waiting for EOF. The limit of 32 bytes is enough for a pid.
     let read = BufReader::new(said.expect("the stream is a pipe").take(32)).read_line(&mut line);
     let status = starter.wait()?;
     read?;

@@ -1,8 +1,9 @@
 //! Where a cluster's machines come from: processes on this machine (`local`), EC2 (`aws`), or machines that exist already (`hosts`).
 //!
-//! Every provider follows these rules, so that the leader can repeat a call without carrying it out twice. A launch is identified by its
-//! operation. An operation that was terminated is never launched again. Starting, stopping or terminating an instance that is already in
-//! that state succeeds. `tests/providers` checks each provider. [`Capabilities`] says what a provider cannot do at all.
+//! Every provider follows these rules, so that the leader can repeat a call without its effect happening twice. Each launch has a unique
+//! id, called its operation, and creates at most one instance. After that instance is terminated, a repeated launch with the same operation
+//! fails. Starting, stopping or terminating an instance that is already in that state succeeds. `tests/providers` checks each provider.
+//! [`Capabilities`] says what a provider cannot do at all.
 
 pub mod aws;
 mod folder;
@@ -39,7 +40,7 @@ pub trait Provider: Send + Sync {
     /// Creates and starts an instance, once per operation. A repeated call continues where the last one stopped, or has nothing left to do.
     ///
     /// # Errors
-    /// The operation was terminated, another launch has this ordinal, or the provider fails.
+    /// The operation's instance was terminated, another launch has this ordinal, or the provider fails.
     fn launch(&self, request: &LaunchRequest) -> Result<Launched, ProviderError>;
 
     /// All instances of this cluster, by ordinal, running or not. A new instance may be missing for a while.
@@ -53,7 +54,7 @@ pub trait Provider: Send + Sync {
         false
     }
 
-    /// Starts an instance that does not run, or hangs. Two calls at once start only one process.
+    /// Starts an instance that is stopped or hung. Two concurrent calls start only one process.
     ///
     /// # Errors
     /// There is no such instance, it was terminated, or it does not start.
@@ -85,14 +86,14 @@ pub trait Provider: Send + Sync {
         Err(ProviderError::Unsupported { kind: self.kind(), what: "create disks" })
     }
 
-    /// Finds changes that others have made to the resources that launches use (`parameters`). Empty if there are none.
+    /// Lists the changes that were made outside of Disco to the resources that the launch `parameters` name.
     ///
     /// # Errors
     /// The provider does not answer.
     fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError>;
 }
 
-/// What a provider can do at all. Everything else fails with [`ProviderError::Unsupported`].
+/// The operations that a provider supports. Everything else fails with [`ProviderError::Unsupported`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Capabilities {
     /// It can create machines, and end them for good.
@@ -121,21 +122,21 @@ pub struct Launched {
     pub address: String,
 }
 
-/// A resource that is not as it was created.
+/// A resource that has changed since it was created.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Drift {
     /// `security group sg-1`, `instance i-2`.
     pub what: String,
-    /// What is wrong with it, for a person.
+    /// What is wrong with it, as a message for the user.
     pub detail: String,
 }
 
-/// The operation of the first instance. No other operation can be equal, because no log entry has index 0.
+/// The operation (launch id) of the first instance. It differs from every other operation, because no log entry has index 0.
 pub fn first_operation(cluster: ClusterId) -> OperationId {
     OperationId { cluster, epoch: 0, index: 0 }
 }
 
-/// Carries out a call that the leader's plan contains.
+/// Carries out a call from the leader's plan.
 pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
     let done = |result: Result<(), ProviderError>| result.map(|()| Provided::Done);
     let outcome = match call {
@@ -193,7 +194,7 @@ pub enum ProviderError {
 }
 
 impl ProviderError {
-    /// One sentence that says what a person can do, if the provider's own text does not.
+    /// Returns one sentence of advice for the user, for errors whose original message gives no advice.
     fn remedy(&self) -> Option<String> {
         match self {
             ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),
@@ -204,7 +205,7 @@ impl ProviderError {
         }
     }
 
-    /// Whether repeating the same call cannot help.
+    /// Whether the error is permanent, so that repeating the same call is pointless.
     pub fn is_final(&self) -> bool {
         matches!(
             self,

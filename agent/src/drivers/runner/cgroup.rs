@@ -1,11 +1,12 @@
-//! One control group (v2) per task, where this node may create groups.
+//! Creates one control group (cgroup v2) per task, if this node has the permission to create groups.
 //!
 //! A task's group does two things: it limits memory and CPU, and it contains every process that the task started, including those that left
 //! the task's session. Only the limits need controllers, so the runner creates groups even on nodes where it cannot limit memory or CPU.
 //!
-//! A rule of the kernel (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint"): only a group without processes of its
-//! own can pass controllers down. So the runner moves itself, the daemon and their helpers into a leaf group beside the tasks, if the group
-//! contains no process of another program.
+//! The kernel has a rule (Documentation/admin-guide/cgroup-v2.rst, "No Internal Process Constraint") that a group can enable controllers
+//! for its child groups only if it contains no processes itself. So the runner moves itself, the daemon and their helper processes out of
+//! their group, into a child group next to the tasks' groups. The runner does this only if their group contains no process of another
+//! program.
 
 use crate::model::ids::NodeId;
 use std::{
@@ -19,11 +20,12 @@ use std::{
 
 /// The leaf group for the processes of this program.
 pub(super) const OWN_LEAF: &str = "disco-daemon";
-/// Part of the name of each group for a program that runs in the environment of a task (`disco exec`).
+/// Part of the name of every group for a `disco exec` program, which runs in a task's environment.
 pub(super) const EXEC: &str = ".exec";
 /// The period of cpu.max, in microseconds.
 const PERIOD_US: u64 = 100_000;
-/// How long a group may still count a process that has ended, and how often to check.
+/// A group may still list a process shortly after the process has exited. These constants say how long to wait for the process to
+/// disappear, and how often to check.
 const SETTLED_WITHIN: Duration = Duration::from_millis(200);
 const SETTLES_IN: Duration = Duration::from_millis(2);
 /// A task that runs as root may create groups inside its own group, to any depth. These constants limit how many levels we search, and how
@@ -88,7 +90,8 @@ impl Cgroups {
         let mut limited = true;
         if let Some(bytes) = memory {
             limited &= fs::write(leaf.join("memory.max"), bytes.to_string()).is_ok();
-            // Without this, a task at its limit would swap instead of being killed. Without swap the file does not exist.
+            // Forbid swap. Otherwise a task at its limit would swap instead of being killed. Ignore errors, because the file does not exist
+            // on a machine without swap.
             let _ = fs::write(leaf.join("memory.swap.max"), "0");
         }
         if let Some(milli) = cpus_milli {
@@ -101,19 +104,19 @@ impl Cgroups {
     /// Limits the number of processes and threads in a group. `false`: this machine cannot do it.
     pub fn limit_processes(&self, leaf: &Path, max: u32) -> bool {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
-        // Each group must pass the controller down.
+        // The `pids` controller must be enabled in both groups above the leaf.
         let passed = [&self.base, &self.tasks].into_iter().all(|group| fs::write(group.join("cgroup.subtree_control"), "+pids").is_ok());
         passed && fs::write(leaf.join("pids.max"), max.to_string()).is_ok()
     }
 
-    /// Removes an empty group and the groups inside it. Also removes the node's group if this was its last one.
+    /// Removes an empty group and the groups inside it. Also removes the node's group if no other group is left in it.
     ///
     /// # Errors
     /// A process still runs in the group.
     pub fn remove(&self, leaf: &Path) -> io::Result<()> {
         let _turn = self.turn.lock().expect("no code that holds this lock can panic");
         remove(leaf)?;
-        // The kernel refuses this while the node's group contains another task's group, which is what we want.
+        // Ignore an error: the kernel refuses this while the node's group contains another task's group, and then the group must stay.
         let _ = fs::remove_dir(&self.tasks);
         Ok(())
     }
@@ -136,7 +139,8 @@ fn name_of(node: NodeId) -> String {
     format!("disco-{node}")
 }
 
-/// The node's group, which is the parent of the task's group `leaf`; `None` if the task's group is not where a node would have created it.
+/// Returns the node's group, which is the parent of the task's group `leaf`. Returns `None` if the parent's name shows that it is not this
+/// node's group.
 pub fn around(leaf: &Path, node: NodeId) -> Option<&Path> {
     leaf.parent().filter(|group| group.ends_with(name_of(node)))
 }
@@ -151,14 +155,14 @@ pub fn remove(leaf: &Path) -> io::Result<()> {
         remove_inside(leaf, LEVELS_MAX);
         match fs::remove_dir(leaf) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            // The group counts a killed process until the kernel has switched away from it for the last time.
+            // A killed process still counts as a member of the group until the kernel has switched away from it for the last time.
             Err(error) if error.kind() == ErrorKind::ResourceBusy && Instant::now() < deadline => thread::sleep(SETTLES_IN),
             removed => return removed,
         }
     }
 }
 
-/// Removes a node's task groups in which nothing runs, and the node's group itself if nothing is left in it.
+/// Removes those task groups of a node that contain no process. Then removes the node's group itself if it is empty.
 pub fn remove_empty(node: &Path) {
     // The runner that started these programs (`disco exec`) is gone, so kill them. Only tasks survive their runner.
     let of_exec = |leaf: &PathBuf| leaf.file_name().is_some_and(|name| name.to_string_lossy().contains(EXEC));
@@ -169,7 +173,8 @@ pub fn remove_empty(node: &Path) {
     let _ = fs::remove_dir(node);
 }
 
-/// Removes a group with all groups inside it, but only if none of them contains a process. A running task keeps its empty groups too.
+/// Removes a group with all groups inside it, but only if none of them contains a process. A running task therefore keeps even the empty
+/// groups that it has created inside its own group.
 fn remove_if_empty(leaf: &Path) {
     if members(leaf).is_empty() {
         remove_inside(leaf, LEVELS_MAX);
@@ -218,7 +223,8 @@ fn pass_down(group: &Path) -> io::Result<()> {
     fs::write(&control, "+memory +cpu")
 }
 
-/// After an upgrade, the daemon and its runner may run two versions of the program, so compare only the name of its file.
+/// Whether the process `pid` runs the same program as this process. Compares only the file names, because after an upgrade the daemon and
+/// the runner may run different versions.
 fn is_our_program(pid: &str) -> bool {
     let name = |pid: &str| {
         let path = fs::read_link(format!("/proc/{pid}/exe")).ok()?;
@@ -280,7 +286,7 @@ fn gather(group: &Path, levels: usize, found: &mut Vec<u32>) {
 pub enum OutOfMemory {
     /// The group reached its limit.
     Group,
-    /// The whole machine had no memory left, or a group around this one reached its limit.
+    /// The whole machine had no memory left, or an ancestor of this group reached its limit.
     Machine,
 }
 
@@ -288,12 +294,13 @@ pub enum OutOfMemory {
 pub fn ran_out_of_memory(group: &Path) -> Option<OutOfMemory> {
     let events = fs::read_to_string(group.join("memory.events")).unwrap_or_default();
     let happened = |name: &str| events.lines().filter_map(|line| line.strip_prefix(name)).any(|count| count.trim() != "0");
-    // Kernel documentation, cgroup-v2: `oom_kill` counts for any reason, `oom` only when this group was at its limit.
+    // According to the kernel's cgroup-v2 documentation, `oom_kill` counts every kill for lack of memory, but `oom` increases only when
+    // this group has reached its own limit.
     happened("oom_kill ").then(|| if happened("oom ") { OutOfMemory::Group } else { OutOfMemory::Machine })
 }
 
-/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it starts the process in its group,
-/// which is faster.
+/// Moves a process into a group. The move takes about 10 ms. For a new process, use `HeldChild::fork`: it is faster, because it starts the
+/// process directly in its group.
 ///
 /// # Errors
 /// The group or the process does not exist, or this process may not move it there.
@@ -351,7 +358,7 @@ mod tests {
         assert_eq!(members(&node.join("3")), [7, 8]);
         assert_eq!(members(&node.join("1")), [0; 0]);
         remove_empty(&node);
-        assert!(node.join("3/c").exists(), "a task that runs keeps its groups");
+        assert!(node.join("3/c").exists(), "a running task must keep its groups");
         assert!(!node.join("1").exists() && !node.join("2").exists());
         fs::remove_file(node.join("3/a/b/cgroup.procs")).expect("the disk works");
         remove(&node.join("3")).expect("nothing runs in it");

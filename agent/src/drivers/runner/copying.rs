@@ -1,6 +1,6 @@
-//! Pauses the services of a volume for the process that copies it.
+//! Starts the child process that backs up (copies) a volume, and pauses the services that use the volume when the child asks for that.
 //!
-//! The runner does not rely on the copying process: if that process ends or takes too long, the runner resumes the services. If the runner
+//! The runner does not rely on the copying process: if that process exits or takes too long, the runner resumes the services. If the runner
 //! itself ends meanwhile, the next runner finds a note on the disk and resumes them.
 
 use super::{cgroup, layers, message::Message, pause, record};
@@ -23,19 +23,20 @@ use std::{
     time::Duration,
 };
 
-/// Extension of the notes about paused services. Before it comes the number of the volume.
+/// The extension of the marker files (notes) that record a pause. A note is named `<volume number>.paused`.
 const PAUSED: &str = "paused";
-/// The requests of the child. The answer to each is `YES` or `NO`. After `PAUSE` come 8 bytes: the longest pause in milliseconds.
+/// The requests that the child can send. The answer to each is `YES` or `NO`. `PAUSE` is followed by 8 bytes with the maximum length of the
+/// pause in milliseconds.
 pub const PAUSE: u8 = b'p';
 pub const RESUME: u8 = b'r';
 pub const YES: u8 = b'y';
 const NO: u8 = b'n';
-/// The child's memory limit. The child itself needs a tenth of it, unless a folder has very many files. The limit also covers the child's
-/// page cache, so that a large copy does not push the services' cached files out of memory.
+/// The child's memory limit. The child itself needs only a tenth of this, unless a folder has very many files. The limit also covers the
+/// child's page cache, so that a large copy does not push the services' cached files out of memory.
 const MEMORY_BYTES_MAX: u64 = 256 << 20;
 
-/// Lets a child process serve the connection `files`: it copies the volume, or fills it with a copy. Returns how the child has failed, or
-/// `None`. `runner`: the runner's folder.
+/// Lets a child process serve the connection `files`. The child either copies the volume, or restores it from a copy. Returns the child's
+/// exit status if it failed, and `None` on success. `runner`: the runner's folder.
 ///
 /// # Errors
 /// The process cannot be started.
@@ -52,8 +53,8 @@ pub(super) async fn copy(
     let group = make_group(messages).await;
     let arguments = [path].into_iter().chain(group.as_ref().map(|(_, leaf)| leaf.into()));
     let work = layers::hand_over(files, "__copy", arguments, Some(theirs.into()));
-    // Whether this child has paused the services. The note alone does not show that, because it may belong to another child that holds the
-    // volume's lock.
+    // Whether this child has paused the services. The note alone does not show that, because the note may belong to another child that
+    // holds the volume's lock.
     let mut has_paused = false;
     let attend = async {
         // The other end closes when the child ends. Then `work` returns.
@@ -62,7 +63,7 @@ pub(super) async fn copy(
         {
             log::warn!("cannot pause the services of a volume: {error}");
         }
-        // The child must not wait for an answer.
+        // Close the connection, so that the child does not wait for an answer that will never come.
         let _ = ours.get_ref().shutdown(std::net::Shutdown::Both);
         std::future::pending().await
     };
@@ -78,8 +79,8 @@ pub(super) async fn copy(
     ended
 }
 
-/// A control group for the child, if this node may make one. The group's name contains `cgroup::EXEC`, so the next runner kills the child
-/// if this runner leaves it behind.
+/// A control group for the child, if this node may make one. The group's name contains `cgroup::EXEC`, so if this runner leaves the child
+/// behind, the next runner kills it.
 async fn make_group(messages: &Sender<Message>) -> Option<(Arc<cgroup::Cgroups>, PathBuf)> {
     static LAST: AtomicU64 = AtomicU64::new(0);
     let (answer, cgroups) = async_channel::bounded(1);
@@ -126,7 +127,7 @@ async fn attend(
         let held = hold(messages, volume, false).await;
         *has_paused = false;
         fs::remove_file(note)?;
-        // If the time was over, the answer follows the child's next request.
+        // After a timeout, the child has not sent `RESUME` yet. When it does, the start of this loop answers `NO`.
         if in_time? {
             child.write_all(&[if paused && held { YES } else { NO }]).await?;
         }

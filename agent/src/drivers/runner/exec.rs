@@ -1,7 +1,8 @@
-//! Runs a program beside a running task: as its user, in its folder, with its environment. This is for `disco exec` and for health checks.
+//! Runs a program beside a running task: with the task's user, working directory and environment. This is for `disco exec` and for health
+//! checks.
 //!
-//! The program is not part of the task: the task may end while the program runs. (The end of a container ends all programs in it.) When the
-//! connection to the daemon closes, the runner kills the program.
+//! The program is not part of the task: the task may end while the program runs. (But when a container ends, so do all programs in it.)
+//! When the connection to the daemon closes, the runner kills the program.
 
 use super::{
     cgroup::{self, EXEC},
@@ -48,10 +49,9 @@ use std::{
 const PIECE: usize = 16 * 1024;
 /// The capacity of a pipe (pipe(7)).
 const PIPE_BYTES: usize = 64 * 1024;
-/// How many messages with output may wait.
+/// How many output messages may be queued.
 const AHEAD: usize = 4;
-/// How long to wait for more output after the program has ended. After that, only processes that the program has started can still have its
-/// output open.
+/// How long to wait for more output after the program has ended. After that, only the program's descendants can still have its output open.
 const LAST_OUTPUT: Duration = Duration::from_millis(200);
 /// How often to check whether the connection is still open.
 const HANG_UP_LOOK: Duration = Duration::from_secs(1);
@@ -60,15 +60,15 @@ const HANG_UP_LOOK: Duration = Duration::from_secs(1);
 pub(super) struct Beside {
     pub node: Arc<NodeInfo>,
     pub task: TaskFile,
-    /// See `Running::has_begun`.
+    /// Whether the task's own program has started. `disco exec` is refused until then.
     pub has_begun: bool,
     pub means: Means,
-    /// Closes when all programs beside tasks must end.
+    /// This channel closes when all programs that run beside tasks must end.
     pub over: Receiver<()>,
 }
 
 impl Beside {
-    /// Whether the task exists only for this program.
+    /// Whether this is a task of `disco run`, which exists only to run this program.
     pub fn is_single(&self) -> bool {
         single_of(&self.task.order.service).is_some()
     }
@@ -105,7 +105,7 @@ pub(super) struct Running {
 }
 
 impl Running {
-    /// Kills the processes that the program has left running, and reaps the program. Only the first call does this. The work continues even
+    /// Kills any processes that the program left behind, and reaps the program. Only the first call does this. The work continues even
     /// if the caller drops the future.
     fn finish(&self) -> impl Future<Output = Exit> + Send + 'static {
         let (pid, group, first) = (self.pid, self.group.clone(), !self.is_over.swap(true, Ordering::Relaxed));
@@ -132,7 +132,7 @@ impl Drop for Running {
     }
 }
 
-/// Starts a program without waiting for its end. This function blocks the calling thread.
+/// Starts a program, but does not wait for it to exit. Starting it blocks the calling thread.
 pub(super) fn start(beside: &Beside, order: &ExecOrder) -> Result<Running, String> {
     let task = &beside.task;
     // The program gets the same limits as the task, but its own control group. In the task's group, the program would keep the task from
@@ -219,8 +219,8 @@ fn pipes() -> io::Result<Ends> {
     Ok((theirs, (file(to.into()), file(from.into()), Some(file(errors.into())))))
 }
 
-/// Makes a terminal of the node: the runner's end, and the program's. `uid`: the user that will own the terminal. `None`: the runner's user
-/// owns it.
+/// Opens a terminal on the node. Returns the runner's end and the program's end. `uid`: the user that will own the terminal. `None`: the
+/// runner's user owns it.
 fn new_terminal(uid: Option<u32>) -> io::Result<(OwnedFd, OwnedFd)> {
     let ours = openpt(OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;
     grantpt(&ours)?;
@@ -272,7 +272,7 @@ impl Running {
         let read = async {
             while let Some(message) = wire::receive::<ExecInput>(&mut &*stream).await? {
                 match (message, &mut input) {
-                    // A program may close its input before it has read all of it. So a write error is not a failure.
+                    // Ignore a write error, because a program may close its input without reading everything.
                     (ExecInput::Data(data), Some(open)) => drop(open.write_all(&data).await),
                     (ExecInput::Resize(size), Some(open)) => resize(open.get_ref(), size)?,
                     (ExecInput::End, _) => input = None,
@@ -294,8 +294,8 @@ impl Running {
 
 impl Running {
     /// Waits until the program has ended, and kills it if that takes too long. Returns its exit status (`None` if it was killed) and the
-    /// last `kept` bytes of its output. The whole result is `None` if the runner's program is being replaced. When this returns, none of
-    /// the program's processes is left.
+    /// last `kept` bytes of its output. The whole result is `None` if the wait was aborted because the runner is being upgraded. When this
+    /// returns, none of the program's processes is left.
     pub async fn until_ended(mut self, patience: Duration, kept: usize, over: &Receiver<()>) -> Option<(Option<Exit>, Vec<u8>)> {
         self.input = None;
         let (outputs, written) = async_channel::bounded(AHEAD);
@@ -337,8 +337,8 @@ impl Running {
     }
 }
 
-/// Returns when the other side has closed the connection. No other code notices a closed connection while the program does not read its
-/// input.
+/// Returns when the other side has closed the connection. This check is needed because `relay` stops reading from the connection whenever
+/// the program is not reading its input. `relay` would then not notice that the connection has closed.
 async fn hang_up(stream: &Async<UnixStream>) -> io::Result<()> {
     while !syscall::is_hung_up(stream)? {
         async_io::Timer::after(HANG_UP_LOOK).await;
@@ -356,8 +356,8 @@ async fn copy(
 ) {
     let mut piece = vec![0; piece];
     let mut after_end = 0;
-    // After the program's end, read at most as much as a pipe holds: this includes all output of the program itself. Processes that it has
-    // left running may write for ever.
+    // After the program's end, read at most as much as a pipe holds: this includes all output of the program itself. The limit is needed
+    // because processes that the program left behind may write for ever.
     while after_end < PIPE_BYTES {
         // A terminal reports an error when its last process has closed it.
         let read = async { from.read(&mut piece).await.unwrap_or(0) };

@@ -30,18 +30,19 @@ use std::{
 
 /// The name of the layers' folder in the runner's folder.
 pub const FOLDER: &str = "layers";
-/// Extension of folders of layers that are not complete. The process that fills such a folder has locked it.
+/// Extension of the folder of an incomplete layer. The process that fills such a folder holds a lock on it.
 pub const NEW: &str = "new";
 /// Extension of folders that are being deleted.
 const OLD: &str = "old";
-/// Extension of notes about layers that may not be on the disk yet. Before it comes the id of the boot.
+/// Extension of the marker files (notes) for layers that might not be synced to the disk yet. Such a note is named
+/// `HEX.<boot id>.unsynced`.
 const UNSYNCED: &str = "unsynced";
 
 /// Extension of notes about layers for which the disk had too little room.
 const TOO_LITTLE: &str = "too-little";
 
-/// A note that the disk was too full for a layer, with the free space at that time. The daemon asks again and again for an image that a
-/// task needs, and each try would fill the disk.
+/// A note that the disk was too full for a layer. It records the free space at that time. The note prevents useless retries. The daemon
+/// keeps asking for an image that a task needs, and without the note, each attempt would fill the disk again.
 pub struct TooLittle(PathBuf);
 
 impl TooLittle {
@@ -63,13 +64,13 @@ impl TooLittle {
     }
 
     pub fn forget(&self) {
-        // Usually there is none.
+        // Ignore the error, because usually there is no note.
         let _ = fs::remove_file(&self.0);
     }
 }
 
-/// A note that a layer may not be on the disk yet. All its information is in the file name, because a power cut may lose the content of a
-/// new file, whereas file systems keep changes to names in order.
+/// A note that a layer might not be synced to the disk yet. All its information is in the file name, because a power cut may lose the
+/// content of a new file, whereas file systems keep changes to names in order.
 #[derive(Debug)]
 pub struct Unsynced(PathBuf);
 
@@ -95,7 +96,7 @@ impl Unsynced {
     }
 }
 
-/// Deletes the layers that were not on the disk when the machine stopped. Call this before anything uses layers.
+/// Deletes the layers that had not been synced to the disk when the machine stopped. Call this before anything uses layers.
 ///
 /// # Errors
 /// The folder cannot be listed, or a layer cannot be deleted.
@@ -104,7 +105,7 @@ pub fn delete_damaged(folder: &Path) -> io::Result<()> {
     for path in list(folder)? {
         let Some(note) = path.to_str().and_then(|path| path.strip_suffix(UNSYNCED)?.strip_suffix('.')) else { continue };
         if let Some((layer, noted)) = note.rsplit_once('.').filter(|(_, noted)| *noted != boot) {
-            log::info!("a layer was not on the disk when the machine stopped (boot {noted}), and is unpacked again");
+            log::info!("a layer had not been synced to disk when the machine stopped (boot {noted}), and will be unpacked again");
             remove(Path::new(layer))?;
             fs::remove_file(&path)?;
         }
@@ -117,12 +118,12 @@ pub fn path(folder: &Path, digest: &Digest) -> PathBuf {
     folder.join(digest.hex())
 }
 
-/// Returns the layers that are not here.
+/// Returns those layers in `wanted` that are not unpacked in `folder`.
 pub fn missing(folder: &Path, wanted: &[Digest]) -> Vec<Digest> {
     wanted.iter().filter(|digest| !path(folder, digest).exists()).copied().collect()
 }
 
-/// Deletes all layers that are not in `keep`, and what interrupted processes have left.
+/// Deletes all layers that are not in `keep`, and anything left behind by interrupted processes.
 ///
 /// # Errors
 /// Some layers cannot be deleted.
@@ -146,7 +147,7 @@ fn list(folder: &Path) -> io::Result<Vec<PathBuf>> {
     }
 }
 
-/// Deletes a layer. Renames it first, so that a layer with its final name is always complete.
+/// Deletes a layer. Renames it first, so that a half-deleted layer never remains under the final name.
 fn remove(path: &Path) -> io::Result<()> {
     let old = path.with_extension(OLD);
     if old != path {
@@ -163,7 +164,7 @@ fn is_being_unpacked(path: &Path) -> bool {
     path.extension().is_some_and(|extension| extension == NEW) && File::open(path).is_ok_and(|folder| folder.try_lock().is_err())
 }
 
-/// Deletes a folder, even if its owner may not write into folders in it, or if its files belong to other users of the image.
+/// Deletes a folder, even if it has read-only subfolders, or files that belong to other users of the image.
 ///
 /// # Errors
 /// As `std::fs::remove_dir_all`.
@@ -188,7 +189,7 @@ fn open_up(folder: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Starts the process that unpacks the layer from this connection, and waits for its end.
+/// Starts a process that unpacks the layer arriving on this connection, and waits for it to exit.
 ///
 /// # Errors
 /// The connection broke, or the process cannot be started.
@@ -204,8 +205,8 @@ pub async fn unpack(folder: &Path, stream: &Async<UnixStream>, bytes: u64, diges
     }
 }
 
-/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns how the child has
-/// failed, or `None`. `descriptor_3`: an additional descriptor for the child.
+/// Lets a short-lived child serve this connection. The child runs this program with the subcommand `command`. Returns the child's exit
+/// status if it failed, and `None` on success. `descriptor_3`: an additional descriptor for the child.
 ///
 /// # Errors
 /// The process cannot be started.

@@ -1,4 +1,5 @@
 //! What the runner does for the process `discod links`: starts it, connects it with the networks of containers, and opens ports for it.
+//! That process forwards connections between services.
 
 use super::{
     container::link_rules,
@@ -31,12 +32,12 @@ use std::{
     time::Duration,
 };
 
-/// How many connections to a port may wait until `discod links` accepts them.
+/// The listen backlog: how many connections to a port may be waiting until `discod links` accepts them.
 const WAITING_MAX: i32 = 512;
-/// How long a task may take to accept a connection of `disco forward`.
+/// How long a task may take to accept a connection from `disco forward`.
 const ACCEPTED: Duration = Duration::from_secs(3);
 
-/// The command that starts `discod links`, unless it runs already. The command ends as soon as that process listens on its socket.
+/// The command that starts `discod links`, unless it is already running. The command ends as soon as that process listens on its socket.
 ///
 /// `folder`: the daemon's data dir. `runner`: the runner's socket.
 pub fn command(program: &Path, folder: &Path, runner: &Path) -> Command {
@@ -81,8 +82,8 @@ pub(super) async fn serve(stream: &Async<UnixStream>, request: LinkRequest, daem
 async fn record_of(number: TaskNumber, messages: &Sender<Message>) -> Option<TaskFile> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
-    // Skip tasks that have ended, which the supervisor may still list. Their records have no network any more, so they would seem to use
-    // the node's network.
+    // The supervisor may still list tasks that have ended, so skip those. The records of such tasks have no network any more, so they would
+    // seem to use the node's network.
     tasks.recv().await.ok()?.into_iter().find(|task| task.number() == number && task.exit.is_none())
 }
 
@@ -145,7 +146,7 @@ fn address_of(task: Option<TaskFile>) -> LinkAnswer {
         None => LinkAnswer::NodeNetwork { pid: task.pid, started: task.started },
         Some(network) => match network.own {
             Some(address) => LinkAnswer::Address(address),
-            None => LinkAnswer::Refused("an earlier release has started the task: restart its service".into()),
+            None => LinkAnswer::Refused("the task was started by an earlier release: restart its service".into()),
         },
     }
 }

@@ -1,4 +1,4 @@
-//! The messages to the supervisor: from the daemon, and from the futures that wait for something.
+//! The messages to the supervisor, the runner's main loop. They come from the daemon's connection and from the runner's own async tasks.
 
 use super::{
     cgroup::Cgroups,
@@ -35,25 +35,26 @@ pub enum Message {
     Left {
         connection: u64,
     },
-    /// The runner unpacks a layer of an image or works on a volume, and must not end meanwhile. `ExecOver` follows.
+    /// The runner is unpacking an image layer or working on a volume, and must not exit meanwhile. `ExecOver` follows.
     Unpacking,
     /// A program of `disco exec` has ended, or the work on a layer or volume is done.
     ExecOver,
-    /// Another program must take over.
+    /// Asks the runner to replace itself with another version of `discod`.
     Renew(Wish),
     /// Sent some seconds after `Renew`.
     RenewalLate,
-    /// The build of a container has ended: its program runs now, or `built` says why it does not. `call`: the daemon's call to start it.
+    /// The build of a container has ended. Either its program is now running, or `built` says why not. `call`: the id of the daemon's call
+    /// that started the container.
     Built {
         number: TaskNumber,
         call: u64,
         built: Result<(), String>,
     },
-    /// Asks for the records of the tasks that run.
+    /// Asks for the records of the running tasks.
     Running {
         answer: Sender<Vec<TaskFile>>,
     },
-    /// Pauses the tasks that use the volume with this number while it is copied, or resumes them. The answer is whether all of them
+    /// Pauses or resumes the tasks that use this volume, so that it can be copied. The answer is whether all of the tasks
     /// were paused.
     Hold {
         volume: u64,
@@ -67,7 +68,8 @@ pub enum Message {
         task: TaskNumber,
         answer: Sender<Result<Beside, String>>,
     },
-    /// This task of `disco run` must end: its program has ended. `if_unused`: only if no program has begun.
+    /// This `disco run` task must end, because its program has ended. If `if_unused` is set, the task must end only if no program was ever
+    /// requested in it.
     Unneeded {
         task: TaskNumber,
         if_unused: bool,
@@ -78,11 +80,11 @@ pub enum Message {
     Listening(TaskNumber, Vec<u16>),
     /// The links of this task are open.
     Linked(TaskNumber),
-    /// A health check of this task has failed for this reason, or has passed.
+    /// The result of a health check of this task: the reason for a failure, or `None` if the check passed.
     Checked(TaskNumber, Option<String>),
-    /// How much of this task's output is missing in its log, in total.
+    /// How much of this task's output is missing from its log, in total.
     Lost(TaskNumber, Lost),
-    /// Sent some seconds after the runner had nothing left to run. If the number of starts has changed since, the runner has had new work
+    /// Sent a few seconds after the runner became idle. If the number of starts has changed since, the runner has had new work
     /// and ignores the message.
     Idle {
         starts: u64,
@@ -93,8 +95,8 @@ pub enum Message {
 pub enum Stopped {
     /// The runner is not needed any more.
     Idle,
-    /// Another program must take over. No task is being started, and no program runs in the environment of a task. If the other program
-    /// cannot run, the supervisor can continue.
+    /// The runner must replace itself with another version of `discod`. At this point, no task is being started, and no program runs in the
+    /// environment of a task. If the other version cannot be executed, the supervisor can continue.
     Renew(Wish),
 }
 

@@ -1,11 +1,11 @@
 //! The runner: one small process per node that starts, stops and reaps all tasks, and moves their output to their logs.
 //!
-//! The runner continues while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes, and
-//! their output still reaches their logs. The runner itself connects only to its tasks, to check their health. The daemon connects to the
-//! runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does everything that may have to
-//! wait for a disk.
+//! The runner keeps running while the daemon restarts. So the tasks keep their parent process, the runner still learns their exit codes,
+//! and their output still reaches their logs. The only connections that the runner itself opens are to its tasks, to check their health.
+//! The daemon connects to the runner's Unix socket, which only root and the daemon's user may use. The runner's child, the mover, does
+//! everything that may have to wait for a disk.
 //!
-//! `daemon::runner` has the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
+//! `daemon::runner` implements the command that starts the runner. `drivers::runtime` is the daemon's side of the connection.
 
 mod alarm;
 mod building;
@@ -101,9 +101,11 @@ pub struct Setting {
 /// Who has started the runner.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Starter {
-    /// The daemon of this node, with its own rights. The runner ends when it has nothing to do.
+    /// The daemon of this node started the runner, so the runner has the same rights as the daemon. The runner ends when it has nothing to
+    /// do.
     Daemon(NodeId),
-    /// The service manager, as root. `socket`: where `daemon`, the daemon's user, reaches the runner.
+    /// The service manager started the runner as root. `daemon` is the daemon's Unix user, and `socket` is the path at which the daemon
+    /// connects to the runner.
     ServiceManager { socket: PathBuf, daemon: User },
 }
 
@@ -123,11 +125,12 @@ pub struct Prepared {
     listener: UnixListener,
     /// As long as this process keeps the lock, no other runner works with the folder.
     lock: File,
-    /// Set only after a renewal of the runner's program. The connection to the process that asked for the renewal.
+    /// The connection to the process that requested a renewal. It is set only after a renewal, in which the runner replaces its program
+    /// through execve(2) and keeps its pid.
     asker: Option<UnixStream>,
     /// The descriptors that the previous program used to move the tasks' output.
     former_output: Vec<OwnedFd>,
-    /// The processes, other than tasks, that the previous program started and did not reap.
+    /// The child processes, other than tasks, that the previous program started and did not reap.
     children: Vec<u32>,
 }
 
@@ -151,7 +154,7 @@ impl Prepared {
         }
         if let Some(folder) = path.parent().filter(|folder| !folder.exists()) {
             fs::create_dir_all(folder)?;
-            // Set the mode in a separate step, because the process's umask changes the mode that mkdir(2) gets.
+            // Set the mode in a separate step, because mkdir(2) applies the process's umask.
             fs::set_permissions(folder, fs::Permissions::from_mode(0o755))?;
         }
         let listener = UnixListener::bind(SocketPath::of(&path)?.as_path())?;
@@ -215,14 +218,14 @@ impl Prepared {
             log::error!("cannot delete damaged layers of images: {error}");
         }
         if let Err(error) = copying::resume_all(folder.clone()).await {
-            log::error!("cannot let the tasks continue that were paused for a copy: {error}");
+            log::error!("cannot resume the tasks that were paused for a copy: {error}");
         }
         let lease = lease::NodeLease::read(&folder);
         let tasks = Tasks::open(folder, node)?;
         let means = Means { tasks, cgroups: cgroups.map(Arc::new), users: Arc::new(users), own: Arc::new(own), lease };
         let mut supervisor = Supervisor::new(node, means, output.clone(), spawner.clone(), messages.clone());
         supervisor.adopt().await;
-        // Now this program has opened the pipes itself, and the old mover ends.
+        // `adopt` has reopened the tasks' pipes, so the inherited descriptors can be closed. Closing them also makes the old mover exit.
         drop(former_output);
         asker.into_iter().for_each(renewal::report_done);
         listener.set_nonblocking(true)?;
@@ -249,9 +252,9 @@ async fn accept(listener: &Async<UnixListener>, daemon: u32, layers: Arc<Path>, 
         connection += 1;
         let stream = match listener.accept().await {
             Ok((stream, _)) => stream,
-            // For example, no file descriptor is free. The runner must not end because of such an error: the tasks need it.
+            // This can happen if no file descriptor is free. Such an error must not end the runner, because the tasks depend on it.
             Err(error) => {
-                log::warn!("cannot accept a connection of the daemon: {error}");
+                log::warn!("cannot accept a connection from the daemon: {error}");
                 async_io::Timer::after(ACCEPT_AGAIN).await;
                 continue;
             }
@@ -262,12 +265,13 @@ async fn accept(listener: &Async<UnixListener>, daemon: u32, layers: Arc<Path>, 
     }
 }
 
-/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but it can be changed by mistake.
+/// Only root and the daemon's user may use the runner. The socket's mode keeps others out already, but the mode could be changed by
+/// mistake.
 fn is_allowed(stream: &Async<UnixStream>, daemon: u32) -> bool {
     rustix::net::sockopt::socket_peercred(stream).is_ok_and(|peer| [0, daemon].contains(&peer.uid.as_raw()))
 }
 
-/// The first request of a connection says what it is for.
+/// Serves one connection. The first request determines what the connection is used for.
 async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: Arc<Path>, spawner: Spawner, messages: Sender<Message>) {
     let stream = Arc::new(stream);
     let served = match wire::receive::<Request>(&mut &*stream).await {
@@ -339,11 +343,11 @@ async fn serve(connection: u64, stream: Async<UnixStream>, daemon: u32, layers: 
     if let Err(error) = served
         && error.kind() != ErrorKind::ConnectionReset
     {
-        log::warn!("a connection of the daemon broke: {error}");
+        log::warn!("a connection from the daemon broke: {error}");
     }
 }
 
-/// Adds the layers that running tasks use.
+/// Returns `keep` plus the layers that are in use by running tasks.
 async fn with_used(keep: Vec<Digest>, messages: &Sender<Message>) -> BTreeSet<Digest> {
     let (answer, tasks) = async_channel::bounded(1);
     let _ = messages.send(Message::Running { answer }).await;
@@ -396,6 +400,6 @@ async fn write(stream: Arc<Async<UnixStream>>, replies: Receiver<Reply>) {
             break;
         }
     }
-    // This fails if the connection is closed already, and then there is nothing to do.
+    // This fails if the connection is already closed, in which case there is nothing to do.
     let _ = stream.get_ref().shutdown(Shutdown::Both);
 }

@@ -3,9 +3,9 @@
 //! Only this process writes the logs. A disk may hang, and a process that waits for a disk cannot be killed. The runner does not access the
 //! logs, so it continues to work meanwhile. The mover has the rights of the daemon's user, who owns the logs.
 //!
-//! The mover first moves output from a pipe to the *hold*, a file in memory that the runner keeps open, and then to the log. If the mover
-//! is killed, the next mover writes the content of the hold to the same place in the log again. So no line is lost, and no line appears
-//! twice.
+//! The mover moves output in two steps: from a pipe to the *hold*, and from the hold to the log. The hold is an in-memory file that the
+//! runner keeps open, so it survives the mover. The hold also records the log offset at which its content belongs. If the mover is killed,
+//! the next mover writes the hold's content at that offset again. So no line is lost, and no line appears twice.
 
 use super::{
     alarm::Alarm,
@@ -29,10 +29,10 @@ use std::{
 
 /// How many bytes the mover takes out of a pipe at once: the capacity of a pipe.
 const PIECE: usize = 64 * 1024;
-/// After a pass that moved fewer bytes than this, the mover waits for a moment. So one pass handles many small writes together.
+/// After a pass that moved fewer bytes than this, the mover waits for a moment. This lets the next pass handle many small writes together.
 const FEW: usize = 16 * 1024;
 const REST: Duration = Duration::from_millis(1);
-/// How long after new output the mover records the time and the log's new length.
+/// How long after new output arrives the mover records the time and the log's new length.
 const LOOK_AFTER: Duration = Duration::from_millis(200);
 
 /// The hidden command `discod __mover`. Descriptor 3 is the socket to the runner.
@@ -54,16 +54,16 @@ struct Mover {
     alarm: Alarm,
     logs: PathBuf,
     sources: Vec<Source>,
-    /// When to release the memory pages that hold recently executed code. `None`: this is done already.
+    /// When to release the memory pages that hold recently executed code. `None`: they have already been released.
     tidy_at: Option<Instant>,
     /// Messages that came while the mover waited for the runner's answer.
     waiting: VecDeque<(ToMover, Vec<OwnedFd>)>,
-    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still wait for the disk,
-    /// and would overwrite lines of the new one.
+    /// This process keeps the lock until it ends, so that only one mover writes at a time. An earlier mover may still be blocked in a
+    /// write. Without the lock, that write could overwrite lines of the new mover.
     _lock: File,
 }
 
-/// Whether the runner still runs. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
+/// Whether the runner is still alive. If not, the mover ends. Output that is still in the pipes stays there for the next mover.
 type Alive = bool;
 
 impl Mover {
@@ -94,7 +94,7 @@ impl Mover {
         // The next runner opens the pipes of running tasks again. But if a task has ended, only this process still has its pipe open, and
         // the last output would be lost.
         for index in 0..self.sources.len() {
-            // Move at most twice the capacity of a pipe: the next mover cannot start before this one has ended.
+            // Move at most twice the capacity of a pipe, because the next mover cannot start before this one has ended.
             if self.move_from(index)? == PIECE {
                 self.move_from(index)?;
             }
@@ -195,7 +195,7 @@ impl Mover {
         Some((first + LOOK_AFTER).saturating_duration_since(Instant::now()))
     }
 
-    /// Records the length of logs that have grown, and shortens those that are too long.
+    /// Records the length of logs that have grown, and shortens logs that are too long.
     fn look(&mut self) -> io::Result<Alive> {
         let due = |source: &Source| source.grown.is_some_and(|since| source.ended || since.elapsed() >= LOOK_AFTER);
         if !self.sources.iter().any(due) {
@@ -223,8 +223,8 @@ impl Mover {
         Ok(true)
     }
 
-    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. Then this waits until the runner has stopped
-    /// discarding.
+    /// Stops the alarm. If the alarm has gone off, the runner is discarding output. In that case, this function waits until the runner has
+    /// stopped discarding.
     fn disk_answered(&mut self) -> io::Result<Alive> {
         if self.alarm.stop()? { self.report_ready() } else { Ok(true) }
     }
@@ -260,7 +260,7 @@ impl Hold {
         Ok(piece)
     }
 
-    /// What an earlier mover took out of this pipe, and its place in the log.
+    /// Returns the output that an earlier mover took out of this pipe, together with its offset in the log.
     fn content_of(&self, number: u64) -> io::Result<Option<(u64, Vec<u8>)>> {
         let bytes = (self.0.metadata()?.len() as usize).saturating_sub(Self::HEADER);
         if bytes == 0 {
@@ -286,11 +286,11 @@ struct Source {
     /// `None`: the file could not be opened. The mover tries again at each new output.
     file: Option<File>,
     length: u64,
-    /// The log has grown since this time, and its length was not recorded yet.
+    /// When the log first grew after its length was last recorded. `None`: it has not grown since.
     grown: Option<Instant>,
-    /// Output that is missing in the log, and that no line in the log mentions yet.
+    /// Output that is missing from the log, and has not been noted there yet.
     lost: Lost,
-    /// All output that is missing in the log, and how much of it was reported to the runner.
+    /// All output that is missing from the log, and how much of it was reported to the runner.
     lost_in_total: Lost,
     lost_reported: Lost,
     ended: bool,
@@ -313,8 +313,8 @@ impl Source {
         }
     }
 
-    /// Writes to the end of the log, or where a killed mover wanted to write. Output that cannot be written, for example because the disk
-    /// is full, counts as lost: the task must not be blocked.
+    /// Appends to the log. If `offset` is given, writes at that offset instead, to repeat the write of a mover that was killed. Output that
+    /// cannot be written, for example because the disk is full, is dropped and counted as lost, because the task must not be blocked.
     fn write(&mut self, output: &[u8], offset: Option<u64>) {
         let offset = offset.unwrap_or(self.length);
         match &self.file {
@@ -357,9 +357,9 @@ impl Source {
 
     fn look(&mut self) {
         self.grown = None;
-        // If this look fails, the new lines get the time of the next look.
+        // `LogFile::look` records the time of the new lines. If it fails, these lines get the time of the next successful call.
         if let (Ok(_), Some(file)) = (self.log.look(wall_ms()), &self.file) {
-            // On some file systems a log that is too long has to be emptied.
+            // Read the length again, because on some file systems `LogFile::look` shortens a long log by truncating it to zero.
             self.length = file.metadata().map_or(self.length, |about| about.len());
         }
     }

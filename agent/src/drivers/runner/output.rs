@@ -1,8 +1,8 @@
 //! Keeps the mover running, and discards output while the disk hangs.
 //!
-//! The runner keeps every pipe's reading end open, so a pipe's content survives its mover. If the mover waits too long for the disk, the
-//! runner itself reads the pipes that are getting full, discards the output and counts the bytes. Otherwise a service would block when it
-//! writes to its full pipe. When the disk works again, the mover writes into the log how much is missing.
+//! The runner keeps every pipe's reading end open, so a pipe's content is not lost when the mover dies. If the mover waits too long for the
+//! disk, the runner itself reads from any pipe that is getting full, discards the output and counts the bytes. Otherwise a service would
+//! block when it writes to its full pipe. When the disk works again, the mover notes in the log how much output is missing.
 
 use super::{
     alarm::{Alarm, PATIENCE},
@@ -37,14 +37,15 @@ use std::{
     time::Duration,
 };
 
-/// How often to look for pipes that are getting full, while the disk hangs.
+/// While the disk hangs, the runner looks for nearly full pipes at this interval.
 const DISCARD_EVERY: Duration = Duration::from_millis(20);
-/// How many times to ask the service manager for the scope. For a moment it refuses, while it removes an earlier scope.
+/// How many times to ask systemd to create the scope (a systemd unit with the control group for all tasks). systemd briefly refuses while
+/// it is still removing an earlier scope of the same name.
 const SCOPE_TRIES: u32 = 5;
 const SCOPE_AGAIN: Duration = Duration::from_millis(200);
 /// How often to check whether the scope exists.
 const SCOPE_LOOK: Duration = Duration::from_millis(10);
-/// The wait before a new mover starts after one has failed.
+/// How long to wait before restarting a mover that has failed.
 const RESTART_AFTER: Duration = Duration::from_millis(100);
 /// The wait doubles each time a mover fails before it is ready, but at most this many times.
 const FAILURES_MAX: u32 = 6;
@@ -80,7 +81,7 @@ struct Pipe {
     task: TaskNumber,
     reader: Arc<OwnedFd>,
     log: String,
-    /// The current mover has got this pipe.
+    /// Whether this pipe has been sent to the current mover.
     attended: bool,
     lost: Lost,
     /// This channel closes when all output is in the log.
@@ -92,7 +93,7 @@ struct Pipe {
 pub struct Moving(Receiver<()>);
 
 impl Moving {
-    /// Waits until all output is in the log, but at most this long, because the disk may hang.
+    /// Waits until all output is in the log, but no longer than `at_most`, because the disk may hang.
     pub async fn ended(self, at_most: Duration) {
         let over = async {
             let _ = self.0.recv().await;
@@ -105,7 +106,7 @@ impl Moving {
 }
 
 impl Output {
-    /// Also returns the future that does the work.
+    /// Creates an `Output`, and the future that does its work.
     pub fn new(
         logs: PathBuf,
         users: &Users,
@@ -152,7 +153,8 @@ impl Output {
         Some(scope.folder())
     }
 
-    /// Whether another program may take over now: the mover has every pipe, and has been told about all discarded output.
+    /// Whether the runner may replace its program now. That is the case if the mover has received every pipe, and has been told about all
+    /// discarded output.
     pub fn is_settled(&self) -> bool {
         let pipes = self.pipes();
         let is_known = |pipe: &Pipe| pipe.attended && pipe.lost.bytes == 0;
@@ -160,11 +162,11 @@ impl Output {
     }
 
     /// The reading ends of all pipes, and the mover's socket. A pipe's content survives as long as one of its ends is open, and the mover
-    /// works as long as its socket is open. The kernel closes these copies at execve(2).
+    /// works as long as its socket is open. The returned descriptors are duplicates, which the kernel closes at execve(2).
     pub fn descriptors(&self) -> Vec<OwnedFd> {
         let pipes = self.pipes();
         let mover = pipes.mover.iter().map(|mover| mover.as_fd());
-        // Skip a descriptor that cannot be copied. That only makes the wait for the next mover longer.
+        // Skip a descriptor that cannot be duplicated. The only effect is a longer gap until the next mover takes over.
         pipes.open.values().map(|pipe| pipe.reader.as_fd()).chain(mover).filter_map(|fd| fd.try_clone_to_owned().ok()).collect()
     }
 
@@ -203,7 +205,7 @@ impl Output {
                     // The mover ends when its socket is closed, so drop both references to the socket.
                     self.pipes().mover = None;
                     drop(mover);
-                    // Reap the mover on a helper thread, because a process that waits for the disk does not end before the disk answers.
+                    // Reap the mover on a helper thread, because a process that waits for the disk cannot exit until the disk responds.
                     drop(helpers::unblock(move || reap(child)));
                     why
                 }
@@ -219,7 +221,7 @@ impl Output {
             }
             scope_failures = 0;
             failures = if self.is_heard.load(Ordering::Relaxed) { 0 } else { (failures + 1).min(FAILURES_MAX) };
-            log::warn!("the process that moves the tasks' output has ended and is started again: {why}");
+            log::warn!("the process that moves the tasks' output has ended and will be restarted: {why}");
             // While no mover runs, discard output from full pipes, so that no task is blocked.
             for _ in 0..1 << failures {
                 async_io::Timer::after(RESTART_AFTER).await;

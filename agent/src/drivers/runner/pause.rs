@@ -1,9 +1,10 @@
 //! Pauses and resumes a task's processes.
 //!
-//! The freezer of the task's cgroup stops all its processes, and they cannot detect this. Without a cgroup, the task's process group gets
+//! The cgroup freezer stops all of the task's processes in a way that they cannot detect. Without a cgroup, the task's process group gets
 //! SIGSTOP, which reaches only the processes that did not leave that group. To resume, we undo both: thaw the cgroup and send SIGCONT.
 //!
-//! Rules of the kernel (Documentation/admin-guide/cgroup-v2.rst): `cgroup.freeze` takes 1 and 0; a frozen group can still be killed.
+//! According to the kernel's Documentation/admin-guide/cgroup-v2.rst, `cgroup.freeze` accepts 1 and 0, and a frozen group can still be
+//! killed.
 
 use super::cgroup::EXEC;
 use crate::drivers::syscall::{self, SIGCONT, SIGSTOP};
@@ -17,7 +18,8 @@ use std::{
 /// How long to wait until all processes are frozen. A process stops only when its system call has ended, and `fsync` can take seconds.
 const FROZEN_WITHIN: Duration = Duration::from_secs(5);
 
-/// `pid` leads the task's process group, and is alive or not reaped yet. Pausing twice is the same as pausing once.
+/// Pauses the task if `on` is set, and resumes it otherwise. `pid` is the leader of the task's process group, and must not have been reaped
+/// yet. Pausing twice is the same as pausing once.
 ///
 /// # Errors
 /// Neither the freezer nor signals work.
@@ -31,8 +33,9 @@ pub fn pause(pid: u32, cgroup: Option<&Path>, on: bool) -> io::Result<()> {
     }
 }
 
-/// Completes [`pause`] for a copy: also pauses or resumes the task's programs of `disco exec` and `disco run`, which have groups beside the
-/// task's. Returns when all processes have stopped; `false`: some have not.
+/// Call this after [`pause`] when a task is paused for a volume backup. It also pauses or resumes the programs that `disco exec` and
+/// `disco run` started in the task. These programs have their own cgroups next to the task's. When pausing, it waits until all processes
+/// have stopped, and returns `false` if some are still running after `FROZEN_WITHIN`.
 pub fn for_copy(group: &Path, on: bool) -> bool {
     let prefix = format!("{}{EXEC}", group.file_name().unwrap_or_default().to_string_lossy());
     let beside = group.parent().and_then(|parent| fs::read_dir(parent).ok()).into_iter().flatten().flatten();

@@ -1,8 +1,9 @@
 //! The pipe that a task writes its output to.
 //!
-//! It is a named pipe, and the task has it open for reading and writing. So the task needs no other reader: it neither gets SIGPIPE nor
-//! fails when it opens `/dev/stderr` again. The pipe's mode lets all users write to it, because a program may switch to another user and
-//! then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because they may not enter its folder.
+//! It is a named pipe, and the task has it open for reading and writing. So the pipe always has a reader, even while no mover runs. The
+//! task therefore never gets SIGPIPE, and can always reopen `/dev/stderr`. The pipe's mode lets all users write to it, because a program
+//! may switch to another user and then open `/dev/stderr` again. Other processes of these users cannot open the pipe by its name, because
+//! they have no access to its folder.
 //!
 //! A task may also read from its pipe. So the mover may find less output than the task has written.
 
@@ -69,8 +70,8 @@ pub enum Taken {
     End,
 }
 
-/// Moves at most `bytes_max` bytes out of the pipe into `file`, which begins to grow at `offset`. The kernel moves them in one
-/// step: they are always in the pipe or in the file, even if this process is killed.
+/// Moves at most `bytes_max` bytes out of the pipe into `file`, starting at `offset`. The kernel moves the bytes atomically, so each byte
+/// is either in the pipe or in the file, even if this process is killed.
 ///
 /// # Errors
 /// As splice(2).
@@ -84,8 +85,8 @@ pub fn take(pipe: impl AsFd, file: impl AsFd, offset: u64, bytes_max: usize) -> 
     }
 }
 
-/// Whether a task that writes to the pipe will soon have to wait. Asks the kernel for the pipe's capacity, which is smaller if the user has
-/// very many pipes.
+/// Whether the pipe is more than half full, so that a task writing to it may soon block. Asks the kernel for the pipe's capacity, which is
+/// smaller if the user has very many pipes.
 pub fn is_half_full(pipe: impl AsFd) -> bool {
     let content = rustix::io::ioctl_fionread(&pipe).unwrap_or(0);
     content > rustix::pipe::fcntl_getpipe_size(&pipe).map_or(0, |size| size as u64 / 2)
@@ -117,7 +118,7 @@ mod tests {
         let (reader, mut writer) = make(&path, None).expect("a pipe");
         let mut file = tempfile::tempfile().expect("a temporary file");
         assert_eq!(take(&reader, &file, 3, 100).expect("it is open"), Taken::Nothing);
-        // Opens the pipe in the same way as `echo two >/dev/stderr`.
+        // Open the pipe in the same way as `echo two >/dev/stderr`.
         let mut again = OpenOptions::new().write(true).truncate(true).open(&path).expect("it can be opened again");
         writer.write_all(b"one\n").and_then(|()| again.write_all(b"two\n")).expect("there is room");
         assert!(!is_half_full(&reader));

@@ -1,7 +1,7 @@
 //! The systemd scope that contains the control groups of all tasks, on machines where the service manager starts the runner.
 //!
 //! The tasks' groups cannot be inside the runner's own unit, because systemd 252 could not restart the runner while tasks run there. So the
-//! tasks have a separate scope. Its first process is the mover. The scope exists as long as it contains a process.
+//! tasks have a separate scope. The scope's first process is the mover. The scope exists as long as it contains a process.
 
 use super::cgroup;
 use std::{
@@ -16,12 +16,12 @@ const UNIT: &str = "disco-tasks.scope";
 #[derive(Debug)]
 pub struct Scope {
     folder: PathBuf,
-    /// Whether the service manager has failed to make the scope. The tasks then run without control groups.
+    /// Whether the service manager has failed to create the scope. The tasks then run without control groups.
     refused: AtomicBool,
 }
 
 impl Scope {
-    /// `None`: there are no control groups (v2) here.
+    /// Returns `None` if this machine has no control groups (v2).
     pub fn find() -> Option<Scope> {
         let own = cgroup::own()?;
         Some(Scope { folder: own.parent()?.join(UNIT), refused: AtomicBool::new(false) })
@@ -41,11 +41,11 @@ impl Scope {
 
     pub fn refuse(&self, why: &io::Error) {
         self.refused.store(true, Ordering::Relaxed);
-        log::warn!("the service manager does not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
+        log::warn!("the service manager did not create {UNIT}, so limits apply to each process of a task, not to the whole task: {why}");
     }
 
-    /// The beginning of a command that makes the scope and runs a program in it as this user. The program replaces `systemd-run` in the
-    /// same process, so the process id stays the same.
+    /// Returns a `systemd-run` command that creates the scope and runs a program in it as the user `uid`. The caller appends the program
+    /// and its arguments. The program replaces `systemd-run` in the same process, so the process id stays the same.
     pub fn starter(&self, uid: u32, gid: u32) -> Command {
         let mut command = Command::new("systemd-run");
         command.args(["--quiet", "--scope", "--collect", "--unit", UNIT, "--slice", "system.slice"]);
@@ -57,7 +57,7 @@ impl Scope {
     /// Moves a process of ours into the scope.
     ///
     /// # Errors
-    /// The scope or the process does not exist any more.
+    /// The scope or the process no longer exists.
     pub fn take_in(&self, pid: u32) -> io::Result<()> {
         let leaf = self.folder.join(cgroup::OWN_LEAF);
         fs::create_dir_all(&leaf)?;

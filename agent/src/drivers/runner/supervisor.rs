@@ -1,7 +1,7 @@
 //! Carries out the daemon's calls, one after the other, and reports the state of its tasks.
 //!
-//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or a request to stop
-//! the task arrives. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
+//! Each running task has its own small future, which sleeps until the kernel reports the end of the process (pidfd) or until the task is
+//! asked to stop. This works even while no daemon is connected. A daemon that connects later gets the state of every task from the
 //! records.
 
 use super::{
@@ -43,14 +43,15 @@ use std::{
     time::Duration,
 };
 
-/// A runner that the daemon has started ends after this time without tasks, or at once if the daemon is gone too. The daemon starts a new
-/// runner for the next task.
+/// If the daemon started this runner, the runner exits after this long without tasks, or at once if the daemon is gone too. The daemon
+/// starts a new runner for the next task.
 const IDLE: Duration = Duration::from_secs(10);
-/// A task of `disco run` ends if no program has been started in it within this time.
+/// `disco run` first creates a task and then starts the user's program in it. If no program is started within this time, the task is
+/// killed.
 const UNUSED_MAX: Duration = Duration::from_secs(60);
 
-/// How long a request to replace the runner's program waits for image layers to be unpacked and containers to be built. After this time,
-/// the request is refused.
+/// A request to replace the runner's program has to wait while image layers are being unpacked or containers are being built. After waiting
+/// this long, the request is refused.
 const RENEWS_WITHIN: Duration = Duration::from_secs(10);
 
 /// The daemon that is connected.
@@ -69,15 +70,16 @@ pub struct Supervisor {
     messages: Sender<Message>,
     daemon: Option<Daemon>,
     running: BTreeMap<TaskNumber, Running>,
-    /// The total number of programs that run beside tasks (`disco exec`), layers being unpacked, and containers being built.
+    /// The number of background jobs in progress. A job is a program of `disco exec`, the unpacking of a layer, or the building of a
+    /// container.
     beside: usize,
-    /// Replacing this channel ends all programs beside tasks.
+    /// All programs of `disco exec` end when this channel is closed. The supervisor closes it by replacing it with a new channel.
     beside_over: (Sender<()>, Receiver<()>),
     renewal: Option<Wish>,
     /// Whether the runner ends when it has nothing to do.
     ends_idle: bool,
-    /// The connected daemon and this runner's tasks belong to different nodes. So the runner ends as soon as its tasks have ended, and the
-    /// daemon starts a new runner.
+    /// Set if a daemon has connected whose node id differs from that of this runner's tasks. The runner then ends as soon as its tasks have
+    /// ended, and the daemon starts a new runner.
     replaced: bool,
     starts: u64,
 }
@@ -102,7 +104,7 @@ impl Supervisor {
         }
     }
 
-    /// Carries out messages. Call `adopt` before you call this for the first time.
+    /// Handles incoming messages. Call `adopt` before the first call to this function.
     pub async fn run(&mut self, messages: &Receiver<Message>) -> Stopped {
         while let Some(message) = message::next(messages).await {
             match message {
@@ -145,13 +147,14 @@ impl Supervisor {
                 }
                 Message::Renew(wish) => {
                     self.renewal = Some(wish);
-                    // This ends the programs of `disco exec`: the runner's next program cannot forward their input and output.
+                    // This ends the programs of `disco exec`: once the runner's program is replaced, it can no longer forward their input
+                    // and output.
                     self.beside_over = async_channel::bounded(1);
                     self.send_later(RENEWS_WITHIN, Message::RenewalLate);
                 }
                 Message::RenewalLate => {
                     if let Some(wish) = self.renewal.take_if(|wish| wish.asked.elapsed() >= RENEWS_WITHIN) {
-                        let why = "this node is unpacking an image: try again when it has finished";
+                        let why = "this node is unpacking an image, starting a container or copying a volume: try again later";
                         // If this fails, the process that asked is gone.
                         let _ = wish.refuse(&io::Error::new(ErrorKind::TimedOut, why)).await;
                     }
@@ -250,7 +253,7 @@ impl Supervisor {
             self.attend(task, process, output, reserved, is_child, None);
             if let Some(running) = self.running.get_mut(&number) {
                 running.checks = checks;
-                // A task that is being stopped need not be healthy.
+                // Do not resume the health checks of a task that is being stopped.
                 if !is_stopping {
                     running.go_on_checking();
                 }
@@ -282,12 +285,12 @@ impl Supervisor {
         let node = self.node.or(known.first().map(|task| task.node));
         self.node = node.or(Some(daemon.node.node));
         if self.node != Some(daemon.node.node) {
-            // This machine was a node of another cluster before. In the new cluster, the same task numbers belong to other tasks.
+            // This machine used to be a node of another cluster. In the new cluster, the same task numbers belong to other tasks.
             self.replaced = true;
             for task in known {
                 self.forget(task.number()).await;
             }
-            // Dropping `daemon` ends the connection. The daemon connects again and again, until this runner has ended and a new one can
+            // Dropping `daemon` ends the connection. The daemon keeps reconnecting until this runner has ended and a new one can
             // start.
             return;
         }
@@ -306,7 +309,7 @@ impl Supervisor {
         }
     }
 
-    /// Returns whether the call is carried out completely. Otherwise `Message::Built` follows.
+    /// Carries out a call, and returns whether the call is complete. If it is not, `Message::Built` later reports its completion.
     async fn carry_out(&mut self, id: u64, call: TaskCall, image: Option<Box<ImageConfig>>) -> bool {
         match call {
             TaskCall::Start { order, restarts, secrets } => {
@@ -334,12 +337,12 @@ impl Supervisor {
         true
     }
 
-    /// Returns `true` if the start has succeeded or failed, and `false` if its container is still being built. The build continues in the
-    /// background, so that it does not delay other calls.
+    /// Starts a task. Returns `true` if the outcome is already known (success or failure), and `false` if the task's container is still
+    /// being built. The build continues in the background, so that it does not delay other calls.
     async fn start(&mut self, request: Request) -> bool {
         let number = request.order.number;
         if let Some(running) = self.running.get(&number) {
-            // The task runs already. Never start a second copy of it: report the running one.
+            // The task is already running. Never start a second copy of it: report the running one.
             self.tell(number, running.up(true));
             return true;
         }
@@ -412,8 +415,8 @@ impl Supervisor {
         if single_of(&task.order.service).is_some() {
             self.send_later(UNUSED_MAX, Message::Unneeded { task: number, if_unused: true });
         }
-        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. A runner that runs as root does
-        // not do this: root must not change files in a folder that another user controls.
+        // Tasks of older releases write to their logs directly, so the runner must keep these logs short. But a runner that runs as root
+        // leaves these logs alone, because root must not change files in a folder that another user controls.
         let direct = if output.is_none() && *self.means.users == Users::Ours {
             Some(self.output.logs.join(task_logs::folder_name(&task.order)))
         } else {
@@ -486,7 +489,7 @@ impl Supervisor {
         self.reply(Reply::Task { number, event });
     }
 
-    /// If no daemon is connected, the reply can be dropped: the next daemon gets the state of every task.
+    /// If no daemon is connected, the reply can be dropped: the next daemon to connect gets the state of every task.
     fn reply(&self, reply: Reply) {
         if let Some(daemon) = &self.daemon {
             let _ = daemon.replies.try_send(reply);

@@ -1,9 +1,10 @@
 //! Watches one running task until the last of its processes has ended. The watch begins when the task starts, or when a new runner finds
 //! it.
 //!
-//! A task is over when none of its processes is left, not when its first one has ended. For example, the shell of `sh -c "server; true"`
-//! ends at once when it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
-//! stop signal once, and then has time to end. In a container whose first process handles the signal, only that process gets it.
+//! A task is over when none of its processes is left, not when its first one has ended. For example, with `sh -c "server; true"`, the shell
+//! exits as soon as it gets the stop signal, but the server that it started may still have to save its data. So every process gets the
+//! stop signal once, and then has time to end. Containers are an exception: if the first process of a container handles the signal, only
+//! that process gets the signal.
 
 use super::{
     cgroup::{self, Cgroups},
@@ -37,13 +38,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Pause between two tries to end a task's remaining processes.
+/// The pause between two attempts to end a task's remaining processes.
 const SWEEP_AGAIN: Duration = Duration::from_secs(5);
-/// While a task ends, we search again and again for its remaining processes. These are the first pause between two searches, and the
-/// longest one.
+/// While a task ends, we search repeatedly for its remaining processes. These are the initial and the maximum pause between two searches.
 const LOOK_FIRST: Duration = Duration::from_millis(5);
 const LOOK_MAX: Duration = Duration::from_millis(200);
-/// The first process of a container is killed when this many searches in a row find no other process. One search is not enough, because a
+/// If the first process of a container does not handle the stop signal, we kill it after the container's other processes have ended. This
+/// constant is the number of consecutive searches that must find no other process before we do so. One search is not enough, because a
 /// shell has no children for a moment between two commands.
 const ALONE_LOOKS: u32 = 2;
 /// The longest time to wait for an ended task's last output to reach its log. The task's end is reported after this wait.
@@ -52,7 +53,8 @@ const LAST_WORDS: Duration = Duration::from_millis(500);
 static SEARCHES: Semaphore = Semaphore::new(SEARCHES_MAX);
 const SEARCHES_MAX: usize = 8;
 
-/// The value of `Stopping::signal` while the task is draining: it gets no signal until its callers are done.
+/// The value of `Stopping::signal` while the task is draining. A draining task gets no signal until its clients have closed their
+/// connections.
 const NO_SIGNAL_YET: i32 = 0;
 
 /// A request to end the task.
@@ -60,9 +62,9 @@ const NO_SIGNAL_YET: i32 = 0;
 pub(super) struct StopWish {
     pub signal: u32,
     pub timeout_ms: u64,
-    /// Why the runner ends the task by itself: the task has failed, whatever its exit code will be. `None`: the daemon asks for the end.
+    /// If set, the task is reported as failed with this reason, whatever its exit code is. `None`: this is an ordinary stop.
     pub failure: Option<String>,
-    /// See `TaskCall::Stop`.
+    /// Whether to wait, before sending the signal, until the task's clients have closed their connections. See `TaskCall::Stop`.
     pub drains: bool,
 }
 
@@ -75,7 +77,8 @@ pub(super) struct Watched {
     pub tasks: Tasks,
     pub cgroups: Option<Arc<Cgroups>>,
     pub wishes: Receiver<StopWish>,
-    /// The task is our child: its pid is not reused until we reap it. A task that another runner process has started is a child of init.
+    /// Whether the task's first process is a child of this process. If so, its pid cannot be reused until we reap it. If an earlier runner
+    /// process started the task, its parent is init instead.
     pub is_child: bool,
     /// `None`: the task was started by an older release and writes to its log by itself.
     pub output: Option<Moving>,
@@ -99,7 +102,7 @@ struct Stop {
 }
 
 impl Stop {
-    /// Resumes a stop that an earlier runner, or this runner's previous program, has begun.
+    /// Continues a stop that was begun by an earlier runner, or by this runner before its program was replaced.
     fn resume(begun: Option<Stopping>, failure: Option<String>) -> Stop {
         let Some(Stopping { signal, until_ms }) = begun.filter(|begun| begun.signal != NO_SIGNAL_YET) else { return Stop::default() };
         let left = Duration::from_millis(until_ms).saturating_sub(monotonic());
@@ -120,8 +123,8 @@ fn monotonic() -> Duration {
     Duration::new(now.tv_sec.unsigned_abs(), now.tv_nsec as u32)
 }
 
-/// Waits until no task is being reaped, and blocks further reaping until the result is dropped. If the runner replaced its program after
-/// reaping a task but before updating the task's record, the exit code would be lost.
+/// Waits until no task is being reaped, and blocks further reaping until the returned guards are dropped. If the runner replaced its
+/// program after reaping a task but before updating the task's record, the exit code would be lost.
 pub(super) async fn pause_reaping() -> Vec<SemaphoreGuard<'static>> {
     let mut all = Vec::new();
     for _ in 0..SEARCHES_MAX {
@@ -142,7 +145,7 @@ impl Watched {
                     exit = if self.is_child { None } else { exit_of_other(process.get_ref()).await };
                 }
                 Err(error) => {
-                    // For example, there are no free file descriptors. A task that we cannot watch must not keep running.
+                    // This can happen if no file descriptor is free. A task that we cannot watch must not keep running.
                     let failure = format!("killed: the runner cannot watch it: {error}");
                     log::error!("task {} is {failure}", self.task.id());
                     stop.ask(&StopWish { failure: Some(failure), ..StopWish::KILL });
@@ -178,7 +181,7 @@ impl Watched {
                 Event::Wish(wish) => {
                     let signal = stop.ask(&wish);
                     stop.told_group = Some(signal);
-                    // The first process is alive or not reaped yet, so the number still belongs to this process group.
+                    // The first process is alive or not reaped yet, so its pid is still the id of the task's process group.
                     if let Err(error) = signal_group(self.task.pid, signal).await {
                         log::warn!("cannot signal task {}: {error}", self.task.id());
                     }
@@ -201,8 +204,8 @@ impl Watched {
         StopWish { signal: spec.stop_signal, timeout_ms: spec.stop_timeout_ms, failure: None, drains: false }
     }
 
-    /// Waits until the task has no callers or the time is over. Then returns a stop request without `drains`, so that the signal is sent.
-    /// If another event ends the wait earlier, returns that event.
+    /// Waits until the task's clients have closed their connections or the timeout has expired. Then returns a stop request without
+    /// `drains`, so that the signal is sent. If another event ends the wait earlier, returns that event.
     async fn drain(&mut self, process: &Async<ProcessHandle>, wish: StopWish) -> Event {
         let end = Instant::now() + Duration::from_millis(wish.timeout_ms);
         self.record_stop(&Stop { deadline: Some(end), ..Stop::default() }, NO_SIGNAL_YET).await;
@@ -218,8 +221,8 @@ impl Watched {
         }
     }
 
-    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, the signal goes
-    /// to the processes that it has started. The first process is killed when they have all ended.
+    /// As with Docker, only the first process of a container gets the signal. If that process does not handle the signal, we signal the
+    /// processes that it has started instead. The first process is killed when they have all ended.
     async fn end_container(&self, process: &Async<ProcessHandle>, signal: i32, stop: &mut Stop) {
         if container::hears(self.task.pid, signal) {
             if let Err(error) = process.get_ref().signal(signal) {
@@ -237,7 +240,8 @@ impl Watched {
                 sweep::signal_each(&others, signal, None);
                 signalled = true;
             }
-            // Return if the time is over, the process has ended, or there is another request. The caller detects and handles each case.
+            // Return if the deadline has passed, the process has ended, or there is another request. The caller detects and handles each
+            // case.
             let over = stop.deadline.is_some_and(|deadline| Instant::now() >= deadline);
             if over || process.get_ref().wait(Duration::ZERO).unwrap_or(true) || !self.wishes.is_empty() {
                 return;
@@ -285,7 +289,8 @@ impl Watched {
         }
     }
 
-    /// Gives the other processes time to end. Sends the stop signal to those that did not get it with the first process's group.
+    /// After the first process has ended, gives the task's other processes time to end. Sends the stop signal to each of them, except those
+    /// that already received it through the task's process group.
     async fn other_processes(&self, stop: &mut Stop) {
         let mut wish = self.declared_stop();
         let mut signalled = BTreeSet::new();
@@ -317,8 +322,7 @@ impl Watched {
     }
 
     /// Kills the remaining processes, reaps the task and records how it ended. Repeats this until no process is left, however long that
-    /// takes. The reason: after a task is reported as ended, the cluster starts it again, and the remaining processes would run beside the
-    /// new copy.
+    /// takes. Once a task is reported as ended, the cluster starts it again, and any remaining processes would run alongside the new copy.
     async fn finish(&self, seen: Option<Exit>) -> TaskEvent {
         loop {
             let (mut task, tasks, cgroups, is_child) = (self.task.clone(), self.tasks.clone(), self.cgroups.clone(), self.is_child);
@@ -335,7 +339,8 @@ async fn search<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) ->
     helpers::unblock(work).await
 }
 
-/// Runs on a helper thread: the kernel must visit every process of the group, and a task may have very many.
+/// Signals a process group on a helper thread. This can be slow, because the kernel must visit every process of the group, and a task may
+/// have very many.
 async fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     helpers::unblock(move || syscall::signal_group(leader, signal)).await
 }
@@ -351,7 +356,7 @@ async fn exit_of_other(process: &ProcessHandle) -> Option<Exit> {
     None
 }
 
-/// `None`: some processes of the task are left.
+/// Makes one attempt to kill the remaining processes, clean up and record the exit. Returns `None` if some processes of the task are left.
 fn try_finish(task: &mut TaskFile, is_child: bool, seen: Option<Exit>, tasks: &Tasks, cgroups: Option<&Cgroups>) -> Option<TaskEvent> {
     if let Err(error) = sweep(task, is_child) {
         log::error!("task {} has not ended yet: {error}", task.id());

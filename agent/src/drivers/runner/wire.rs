@@ -1,4 +1,4 @@
-//! The messages between the daemon and its runner, over a Unix socket: four bytes with the length, then the message.
+//! The messages that the daemon and its runner exchange over a Unix socket. Each message is preceded by a four-byte length.
 //!
 //! The daemon begins with `Hello` and gets the state of every task that the runner knows. Then it makes calls. The runner
 //! confirms each call with `Done`. After a broken connection, the daemon repeats the calls that were not confirmed, with
@@ -32,13 +32,13 @@ pub struct NodeInfo {
     pub node: NodeId,
     #[n(1)]
     pub name: String,
-    /// The host name or address at which others reach this node.
+    /// The host name or address at which other machines reach this node.
     #[n(2)]
     pub host: String,
     /// The cluster's id is part of each volume's path, because an earlier cluster on this machine may have had volumes with the same names.
     #[n(3)]
     pub cluster: ClusterId,
-    /// The path of the device that has all volumes of this node. `None`: they are on the disk of the runner's folder.
+    /// The path of the device that holds all volumes of this node. `None`: they are on the disk of the runner's folder.
     #[n(12)]
     pub volumes_device: Option<String>,
 }
@@ -94,7 +94,7 @@ pub struct TaskUsage {
 pub enum ExecInput {
     #[n(0)]
     Data(#[cbor(n(0), with = "minicbor::bytes")] Vec<u8>),
-    /// The program's standard input ends.
+    /// Closes the program's standard input.
     #[n(1)]
     End,
     #[n(2)]
@@ -106,7 +106,7 @@ pub enum ExecInput {
 pub enum ExecOutput {
     #[n(0)]
     Started,
-    /// The reason why the program does not run, as text for people.
+    /// The reason why the program was not started, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
     #[n(2)]
@@ -143,14 +143,14 @@ pub enum Request {
     #[n(4)]
     Program,
     /// The first and only request on a connection of its own. Asks the runner to replace its program. [`Renewal`] follows. Only a process
-    /// with the runner's own rights may ask for this.
+    /// that already has the runner's privileges may ask for this.
     #[n(5)]
     Renew {
         /// The program's absolute path.
         #[n(0)]
         program: String,
     },
-    /// The first and only request on a connection of its own, from the process `discod links`. [`LinkAnswer`] follows.
+    /// The first and only request on a connection of its own. Sent by the process `discod links`. [`LinkAnswer`] follows.
     #[n(6)]
     Link(#[n(0)] LinkRequest),
     /// Unpack a layer of an image. This is the first and only request on a connection of its own. The daemon then sends the layer in the
@@ -163,8 +163,8 @@ pub enum Request {
         /// The number of bytes of layer data that follow this request.
         #[n(1)]
         bytes: u64,
-        /// The image's layers below this one; the lowest comes first. Folders that the layer does not describe get their owner and mode
-        /// from these lower layers.
+        /// The image's layers below this one; the lowest comes first. A layer may contain a file without an entry for the file's parent
+        /// folder. Such a folder gets its owner and mode from these lower layers.
         #[n(2)]
         below: Vec<Digest>,
     },
@@ -190,7 +190,7 @@ pub enum Request {
         number: u64,
         #[n(3)]
         work: VolumeWork,
-        /// For [`VolumeWork::Fill`]: the most bytes that the new volume may take.
+        /// For [`VolumeWork::Fill`]: the maximum size of the new volume, in bytes.
         #[n(12)]
         size: Option<u64>,
         /// See [`NodeInfo::volumes_device`].
@@ -209,7 +209,8 @@ pub enum VolumeWork {
     /// The daemon then sends a tar archive with the data, and shuts down its side of the connection to mark the end.
     #[n(2)]
     Fill,
-    /// Copy the volume, or fill it with a copy. `copies::message::ChildOrder` follows, and the answers are `FromChild`.
+    /// Copy the volume, or restore it from a copy. The daemon then sends a `copies::message::ChildOrder`, and receives `FromChild` messages
+    /// as answers.
     #[n(3)]
     Copy,
     /// Open or close the volume's disk. A `DiskOrder` follows.
@@ -222,7 +223,7 @@ pub enum VolumeWork {
 pub enum VolumeAnswer {
     #[n(0)]
     Data(#[n(0)] VolumeData),
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
 }
@@ -231,10 +232,10 @@ pub enum VolumeAnswer {
 pub struct VolumeData {
     #[n(0)]
     pub path: String,
-    /// A volume has no folder before its first task.
+    /// Whether the volume's data folder exists. The folder is not created until the volume is first used.
     #[n(1)]
     pub exists: bool,
-    /// How much of the disk the files take.
+    /// How much disk space the files use.
     #[n(2)]
     pub bytes: u64,
     #[n(3)]
@@ -244,7 +245,8 @@ pub struct VolumeData {
     pub is_partial: bool,
 }
 
-/// What the processes `discod links` and `discod ingress` need from the runner, because they have no rights of their own.
+/// Privileged operations that the runner performs for the processes `discod links` and `discod ingress`, which have no privileges
+/// themselves.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum LinkRequest {
     /// Start `discod links` with the rights of the daemon, unless it is running already.
@@ -257,8 +259,9 @@ pub enum LinkRequest {
         #[n(1)]
         runner: String,
     },
-    /// Let a task connect to these links and ports, and to no others. The program of a new task starts when its links are open. If the
-    /// answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the connection.
+    /// Let a task connect to these links and ports, and to no others. A new task's program does not start until the task's links are open.
+    /// If the answer is [`LinkAnswer::NodeNetwork`], the process that sent the request opens the links itself, and then closes the
+    /// connection.
     #[n(1)]
     Open {
         #[n(0)]
@@ -266,7 +269,7 @@ pub enum LinkRequest {
         /// The index of each link, and the port.
         #[n(1)]
         ports: Vec<(u8, u16)>,
-        /// Send the socket at which the connections arrive.
+        /// Whether the runner should send back the listening socket that accepts the task's connections.
         #[n(2)]
         listen: bool,
     },
@@ -276,14 +279,14 @@ pub enum LinkRequest {
         #[n(0)]
         task: TaskNumber,
     },
-    /// Listen on a port of the node, and send the socket. The requesting process is not allowed to bind ports below 1024 itself.
+    /// Listen on a port of the node, and send back the socket. The requesting process is not allowed to bind ports below 1024 itself.
     #[n(3)]
     Listen {
         /// An IP address and a port.
         #[n(0)]
         address: String,
     },
-    /// Connect to a port of a task from inside its network, and send the socket.
+    /// Connect to a port of a task from inside its network, and send back the socket.
     #[n(4)]
     Connect {
         #[n(0)]
@@ -291,7 +294,7 @@ pub enum LinkRequest {
         #[n(1)]
         port: u16,
     },
-    /// Start the process `discod ingress`, as a user of its own.
+    /// Start the process `discod ingress`, under a dedicated Unix user.
     #[n(5)]
     BeginIngress {
         /// The daemon's data dir.
@@ -305,7 +308,8 @@ pub enum LinkRequest {
 pub enum LinkAnswer {
     #[n(0)]
     Done,
-    /// The socket follows (`drivers::descriptor`). For `Open`, the socket belongs to a container, which ends when the process `pid` ends.
+    /// The runner sends the socket's file descriptor after this message (see `drivers::descriptor`). In an answer to `Open`, the socket
+    /// belongs to a container, and `pid` is the process whose exit ends that container.
     #[n(1)]
     Socket {
         #[n(0)]
@@ -325,7 +329,7 @@ pub enum LinkAnswer {
     /// An IP address.
     #[n(3)]
     Address(#[n(0)] String),
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(4)]
     Refused(#[n(0)] String),
     /// The task is a container on a node without root. The node can reach the task only through ports of the node. The map gives the node's
@@ -340,7 +344,7 @@ pub enum Renewal {
     /// The new program sends this when it has found all tasks.
     #[n(0)]
     Done,
-    /// The reason why the runner keeps its program, as text for people.
+    /// The reason why the runner's program was not replaced, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
 }
@@ -350,10 +354,10 @@ pub enum Renewal {
 pub enum LayerAnswer {
     #[n(0)]
     Unpacked,
-    /// The reason for the failure, as text for people.
+    /// The reason for the failure, as a message for the user.
     #[n(1)]
     Refused(#[n(0)] String),
-    /// The disk has no room for the layer. `why` is text for people.
+    /// The disk has no room for the layer. `why` is a message for the user.
     #[n(2)]
     Full {
         #[n(0)]
@@ -372,10 +376,10 @@ pub enum Reply {
         #[n(1)]
         event: TaskEvent,
     },
-    /// Every known task was reported.
+    /// All known tasks have now been reported.
     #[n(1)]
     AllFound {
-        /// The runner understands `TaskCall::Lease`. An older one ends the connection at this call.
+        /// Whether the runner understands `TaskCall::Lease`. An older runner closes the connection if it receives that call.
         #[n(0)]
         #[cbor(default)]
         has_leases: bool,
@@ -387,7 +391,7 @@ pub enum Reply {
         #[n(1)]
         event: TaskEvent,
     },
-    /// The call with this id was carried out. The events that it caused came before.
+    /// The call with this id was carried out. All events that the call caused were sent before this message.
     #[n(3)]
     Done(#[n(0)] u64),
 }
@@ -403,7 +407,7 @@ pub async fn send<T: Encode<()>>(stream: &mut (impl AsyncWrite + Unpin), message
 /// Encodes a message and puts its length in front.
 ///
 /// # Errors
-/// The message has 4 GiB or more.
+/// The message is 4 GiB or larger.
 pub fn framed(message: &impl Encode<()>) -> io::Result<Vec<u8>> {
     let bytes = codec::encode(message);
     let length = u32::try_from(bytes.len()).map_err(io::Error::other)?.to_le_bytes();
@@ -432,7 +436,7 @@ pub async fn receive_bytes(stream: &mut (impl AsyncRead + Unpin)) -> io::Result<
     }
     let length = u32::from_le_bytes(length) as usize;
     if length > MESSAGE_BYTES_MAX {
-        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes")));
+        return Err(io::Error::new(ErrorKind::InvalidData, format!("a message of {length} bytes is too long")));
     }
     let mut bytes = vec![0; length];
     stream.read_exact(&mut bytes).await?;

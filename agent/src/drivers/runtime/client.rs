@@ -1,7 +1,7 @@
 //! Talks to the runner, and starts it when there is work for it.
 //!
 //! The runner is a separate process, and both the daemon and the runner may restart at any time. So calls that the runner has not confirmed
-//! are repeated on the next connection, and each connection begins with the state of all tasks.
+//! are repeated on the next connection, and the runner begins each connection by reporting the state of all tasks.
 
 use super::{Place, Report, connect::connect, fetches::Fetches, has_records};
 use crate::{
@@ -36,12 +36,12 @@ use std::{
 /// How long to wait before connecting to the runner again: `RECONNECT` after a connection has ended, `TRY_AGAIN` after a failed attempt.
 const RECONNECT: Duration = Duration::from_millis(20);
 const TRY_AGAIN: Duration = Duration::from_millis(200);
-/// After this many failures in a row, report waiting tasks as not started. One or two failures are normal, while an old runner ends.
+/// After this many failures in a row, report waiting tasks as not started. One or two failures are normal while an old runner is exiting.
 const FAILURES_MAX: u32 = 5;
-/// How long tasks of an earlier release may take to end.
+/// For `end_former`: how long to wait for an earlier release's tasks to end, and the pause before another attempt.
 const FORMER_PATIENCE: Duration = Duration::from_secs(10);
 const FORMER_AGAIN: Duration = Duration::from_secs(5);
-/// How many replies of the runner may wait.
+/// How many replies from the runner may be queued before the client handles them.
 const AHEAD: usize = 64;
 
 pub(super) struct Client {
@@ -51,7 +51,7 @@ pub(super) struct Client {
     report: Report,
     logs: Arc<Logs>,
     fetches: Arc<Fetches>,
-    /// Every task that the runner may know, and whether it ran when last reported.
+    /// Every task that the runner may know, and whether it was running when last reported.
     known: BTreeMap<TaskNumber, bool>,
     /// Calls that the runner has not confirmed yet, by their ids.
     open: BTreeMap<u64, TaskCall>,
@@ -60,7 +60,7 @@ pub(super) struct Client {
     found: bool,
     /// Failures since the runner last answered.
     failures: u32,
-    /// See `Reply::AllFound`.
+    /// Whether the runner understands `TaskCall::Lease` (see `Reply::AllFound`).
     has_leases: bool,
 }
 
@@ -68,7 +68,7 @@ pub(super) struct Client {
 enum Over {
     /// The connection ended. This need not be an error: a runner without tasks ends by itself.
     Broken,
-    /// The daemon stops.
+    /// The daemon is stopping.
     Stopped,
 }
 
@@ -83,7 +83,8 @@ impl Client {
         fetches: Arc<Fetches>,
         some_recorded: bool,
     ) -> Client {
-        // Begin at a random id, not at 0: the runner compares each id with the ids of earlier daemons.
+        // Begin at a random id, not at 0. The runner remembers the call ids of earlier daemons, and would mistake a new call with the same
+        // id for a repeated call.
         let last_id = u64::from_be_bytes(pki::random_bytes());
         let (known, open) = (BTreeMap::new(), BTreeMap::new());
         let client = Client {
@@ -139,7 +140,8 @@ impl Client {
         }
     }
 
-    /// Ends tasks left over from before the service manager ran the runner. Such tasks still run with the daemon's rights.
+    /// Ends the tasks that an earlier release started. In that release the daemon, not the service manager, started the runner, so these
+    /// tasks still run with the daemon's rights.
     async fn end_former(&self) {
         let tasks = self.place.tasks.clone();
         let end = move || {
@@ -152,7 +154,7 @@ impl Client {
             end_recorded(&tasks, FORMER_PATIENCE)?;
             delete_except_volumes(&tasks)
         };
-        // Try until this succeeds: the tasks' new copies must not run beside the old ones.
+        // Retry until this succeeds: the tasks' new copies must not run alongside the old ones.
         while let Err(error) = helpers::unblock(end.clone()).await {
             log::error!("cannot end the tasks that an earlier release has started: {error}");
             async_io::Timer::after(FORMER_AGAIN).await;
@@ -167,7 +169,7 @@ impl Client {
     fn open(&mut self, call: TaskCall) -> u64 {
         match &call {
             TaskCall::Start { order, .. } => drop(self.known.entry(order.number).or_insert(false)),
-            // Only the newest lease counts.
+            // A new lease supersedes all earlier ones, so drop the unconfirmed `Lease` calls.
             TaskCall::Lease { .. } => self.open.retain(|_, open| !matches!(open, TaskCall::Lease { .. })),
             _ => {}
         }
@@ -241,7 +243,7 @@ impl Client {
         wire::send(writer, &Request::Call { id, call, image }).await
     }
 
-    /// Receives the state of all tasks. `false`: the connection ended before the last one.
+    /// Receives the state of all tasks. `false`: the connection ended before all tasks were reported.
     async fn learn(&mut self, replies: &Receiver<Reply>) -> bool {
         let (mut orders, mut states) = (Vec::new(), BTreeMap::new());
         loop {
@@ -283,7 +285,7 @@ impl Client {
                 None => self.tell(number, TaskEvent::Ended(Exit::Unknown)),
             }
         }
-        // The previous runner ended before it deleted these tasks' records.
+        // The daemon has already forgotten these tasks, but the previous runner ended before it deleted their records.
         let forgotten: Vec<TaskNumber> = states.keys().filter(|number| !self.known.contains_key(number)).copied().collect();
         for number in forgotten {
             self.open(TaskCall::Forget { number });
@@ -327,7 +329,7 @@ impl Client {
     }
 }
 
-/// Deletes the folder of a runner. The volumes in it stay: only people delete data.
+/// Deletes a runner's folder, except for the volumes in it. They are kept because data is deleted only at the user's request.
 fn delete_except_volumes(tasks: &Path) -> io::Result<()> {
     for entry in fs::read_dir(tasks)? {
         let entry = entry?;
@@ -350,7 +352,8 @@ enum Next {
     Call(Option<TaskCall>),
 }
 
-/// Runs as a separate async task: if `talk` cancelled a read, it would lose half a message.
+/// Reads the runner's replies into a channel. This is a separate async task, because `talk` cancels its wait whenever a call arrives, and a
+/// cancelled socket read could lose part of a message.
 async fn read(stream: Arc<Async<UnixStream>>, heard: Sender<Reply>) {
     let mut reader = &*stream;
     loop {

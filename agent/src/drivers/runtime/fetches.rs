@@ -27,9 +27,9 @@ use std::{
     time::Duration,
 };
 
-/// The minimum time for which an image is kept after its last task, so that a rollback need not fetch it again.
+/// The minimum time for which an image is kept after its last use by a task, so that a rollback need not fetch it again.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
-/// Progress is reported in steps of this many percent, because each report becomes an entry of the replicated log.
+/// Progress is reported only in steps of this many percent, because each report becomes an entry of the replicated log.
 const STEP: u8 = 20;
 
 pub(super) struct Fetches {
@@ -47,9 +47,9 @@ impl Fetches {
         Arc::new(Fetches { images, place, node, spawner, report, used: Mutex::default(), begun: Mutex::default() })
     }
 
-    /// Reports when the runner can start a container of this image, or why not. If `version` is set, the image is for that next version of
-    /// the task's service, not for the task itself. `files`: additional images that the container needs; they hold files from the folder of
-    /// cluster.js.
+    /// Starts to fetch an image in the background. Later reports either that the image is ready for the runner, or why the fetch failed. If
+    /// `version` is set, the image is fetched in advance for that upcoming version of the task's service, not for the task itself. `files`
+    /// lists additional images that the container needs; they hold files from the folder of cluster.js.
     pub fn begin(
         self: &Arc<Fetches>,
         number: TaskNumber,
@@ -71,7 +71,7 @@ impl Fetches {
                 (fetches.report)(Input::Task { number, event });
             };
             let all = async {
-                // The images with files are small, so only the progress of the main image is reported.
+                // The images in `files` are small, so only the progress of the main image is reported.
                 for image in &files {
                     fetches.fetch(image, None, |_| {}).await?;
                 }
@@ -132,7 +132,8 @@ impl Fetches {
             loop {
                 Timer::after(KEPT_FOR).await;
                 let used = fetches.used().take_recent();
-                // A runner that the daemon has started ends when no task runs, but the layers stay. So start it again if necessary.
+                // The runner deletes the unpacked layers. But if the daemon started the runner, the runner exits when no task is running,
+                // and its layers stay on the disk. So start the runner again if necessary.
                 let runner = if fetches.may_have_layers() { connect(&fetches.place, fetches.node.node).await.ok() } else { None };
                 let socket = fetches.place.socket();
                 if let Err(error) = fetches.images.keep(used, runner.is_some().then_some(socket.as_path())).await {
@@ -165,7 +166,8 @@ type Begun = BTreeMap<(TaskNumber, bool), smol::Task<()>>;
 /// The images that tasks need.
 #[derive(Default)]
 struct Used {
-    /// A task needs more than one image if it gets files from the folder of cluster.js, or is about to be replaced.
+    /// A task can need several images: its own, images with files from the folder of cluster.js, and the image of the version that will
+    /// replace it.
     by_task: BTreeSet<(TaskNumber, Digest)>,
     /// All images that tasks have needed since the last clean-up.
     recent: BTreeSet<Digest>,
@@ -195,7 +197,7 @@ mod tests {
         used.add(TaskNumber(1), one);
         used.add(TaskNumber(2), two);
         used.by_task.remove(&(TaskNumber(2), two));
-        assert_eq!(used.take_recent(), [one, two], "the second task has just ended");
+        assert_eq!(used.take_recent(), [one, two], "the image of a task that has just ended should still be kept");
         assert_eq!(used.take_recent(), [one]);
         used.by_task.clear();
         assert_eq!((used.take_recent(), used.take_recent()), (vec![one], vec![]));

@@ -1,4 +1,4 @@
-//! The daemon's side of the runner: passes on calls for tasks, and reports the state of the tasks.
+//! The daemon's side of the runner: forwards task calls to the runner, and reports the state of the tasks.
 
 mod client;
 mod connect;
@@ -25,7 +25,7 @@ use std::{
     sync::Arc,
 };
 
-/// Receives the inputs that the runtime reports.
+/// The callback through which the runtime reports events, as `Input` values, to the node's logic.
 pub type Report = Arc<dyn Fn(Input) + Send + Sync>;
 
 /// The tasks of one node.
@@ -56,7 +56,8 @@ impl Place {
 }
 
 impl Runtime {
-    /// First reports the state of each task that an earlier daemon started, then `TasksFound`, and then carries out calls.
+    /// Starts the runtime. It first reports the state of each task that an earlier daemon started, followed by `TasksFound`. After that, it
+    /// carries out calls.
     ///
     /// # Errors
     /// The folders cannot be used.
@@ -74,14 +75,15 @@ impl Runtime {
         Ok(Runtime { calls, logs, runner, images, fetches })
     }
 
-    /// Passes on a call without waiting. The runtime reports the result later, as an input.
+    /// Forwards a call without waiting. The runtime reports the result later, as an input.
     pub fn carry_out(&self, call: TaskCall) {
         let call = match call {
             TaskCall::Fetch { number, image, login, files } => return self.fetches.begin(number, None, image, login, files),
             TaskCall::FetchNext { next, login } => return self.fetches.begin(next.task, Some(next.version), next.image, login, Vec::new()),
             call => call,
         };
-        // The client lives as long as the executor. Without it the daemon is stopping, and the call does not matter any more.
+        // Sending fails only if the client's async task has ended. That happens only when the daemon is stopping, so the call no longer
+        // matters.
         let _ = self.calls.try_send(call);
     }
 }

@@ -1,4 +1,4 @@
-//! Asks the runner to continue with another program. See `runner::renewal`.
+//! Asks the runner to replace its own program while the tasks keep running. See `runner::renewal`.
 
 use crate::drivers::{
     artifacts::Digest,
@@ -26,14 +26,14 @@ const TELLS_WITHIN: Duration = Duration::from_secs(5);
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Renewed {
     Now,
-    /// The runner had this program already.
+    /// The runner was already running this program.
     Before,
     /// No runner listens on the socket.
     NoRunner,
 }
 
-/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns the program's digest, which
-/// takes a moment the first time.
+/// Asks the runner that listens on `socket` to switch to the program that this process runs. `own` returns that program's digest. `own`
+/// runs on a helper thread, because its first call has to hash the file.
 ///
 /// # Errors
 /// The runner refuses, or the new program exited before it found the tasks.

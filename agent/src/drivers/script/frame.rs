@@ -1,6 +1,7 @@
-//! The messages between host and child. On the socket, each is a length (u32, little endian) followed by JSON.
+//! The messages between the child process that runs a script and its parent process, the host. On the socket, each message is one frame: a
+//! length (u32, little endian) followed by JSON.
 //!
-//! We use JSON because JavaScript values convert to it directly, and because people can read the frames when they look for a mistake. The
+//! We use JSON because JavaScript values convert to it directly, and because the frames are readable when debugging. The
 //! size of a frame is limited, so neither side can make the other buffer more than [`SCRIPT_FRAME_BYTES_MAX`].
 
 use std::{
@@ -45,7 +46,8 @@ pub struct Home {
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub enum Arg {
     Json(Value),
-    /// The cluster that `init()` returned. It exists only in the child.
+    /// A placeholder for the cluster object that `init()` returned. That object exists only in the child, which replaces the placeholder
+    /// with it.
     Handle,
 }
 
@@ -57,7 +59,7 @@ pub enum Mode {
     Client,
     /// cluster.js while it loads, in `init()` and in `configure()`: its declarations are collected, and nothing changes yet.
     Recording,
-    /// cluster.js later: its calls take effect at once.
+    /// cluster.js after `configure()`: its calls take effect at once.
     Live,
 }
 
@@ -71,20 +73,21 @@ pub enum Target {
     /// A function that the script registered, for example with `every` or `on`. The functions are numbered in the order of registration.
     Registered(u32),
     /// An expression, or statements, with the module's exports in scope. The answer is the printed value. Without a module,
-    /// `cluster` is a cluster with this name and without options.
+    /// the expression sees a cluster that is named by the field `cluster` and has no options.
     Expression { text: String, cluster: String },
 }
 
 /// From the host to the child.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum ToChild {
-    /// The first frame: the modules, and the limits that the child itself enforces. `rehearsal`: refuse `run` and `fetch`.
+    /// The first frame: the modules, and the limits that the child itself enforces. If `rehearsal` is set, the child refuses the script's
+    /// calls of `run` and `fetch`.
     Start { modules: Modules, home: Option<Home>, memory_bytes: u64, idle_ms: u64, commands_max: usize, rehearsal: bool },
     /// Evaluate this module. The answer is `Loaded` or `Failed`.
     Load { file: String, mode: Mode },
     /// Call this target. The answer is `Done` or `Failed`.
     Call { target: Target, args: Vec<Arg>, mode: Mode },
-    /// The answer to `Operation` of the same id.
+    /// The answer to the `Operation` with the same id.
     Answer { id: u64, result: Result<Value, String> },
 }
 
@@ -93,9 +96,9 @@ pub enum ToChild {
 pub enum ToHost {
     /// The engine is ready and the limits are in force. The child has not loaded a script yet.
     Ready,
-    /// The script runs again.
+    /// The script has resumed running.
     Busy,
-    /// The script can only continue after a timer, the end of one of its own requests, or an answer of the host.
+    /// The script cannot continue until a timer fires, one of its own requests completes, or the host answers.
     Waiting,
     Console {
         level: String,
@@ -112,7 +115,7 @@ pub enum ToHost {
     Done {
         value: Value,
     },
-    /// `stack`: lines in the user's own files, `    at name (file:line:column)`, innermost first.
+    /// `stack`: the stack lines that refer to the user's own files, `    at name (file:line:column)`, innermost first.
     Failed {
         message: String,
         stack: String,
@@ -181,7 +184,7 @@ impl Decoder {
 fn body_length(length: [u8; 4]) -> io::Result<usize> {
     let length = u32::from_le_bytes(length) as usize;
     if length > SCRIPT_FRAME_BYTES_MAX {
-        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes")));
+        return Err(io::Error::new(io::ErrorKind::InvalidData, format!("a frame of {length} bytes is too long")));
     }
     Ok(length)
 }

@@ -2,8 +2,8 @@
 //! has confirmed, so it needs this file after a restart.
 //!
 //! The rest of the daemon relies on these rules:
-//! - One `Batch` is one durable transaction: after kill -9 or a power cut, either all of it is in the file or nothing.
-//! - Commits have two phases. With redb's cheaper commit, redb would "repair" a damaged newest transaction by going back to
+//! - One `Batch` is one durable transaction: after kill -9 or a power cut, the file has either the whole batch or none of it.
+//! - Commits have two phases. With its cheaper one-phase commit, redb would "repair" a damaged newest transaction by going back to
 //!   the one before, which could undo a vote. With two phases, the damage is reported as an error.
 //! - If the file is missing or does not hold what was written, that is an error: a node that starts again with an empty
 //!   store could vote twice. So `Store::open` first checks every page through `Overlay`, which keeps all writes in memory.
@@ -56,14 +56,14 @@ const PIECE_BYTES: usize = 60 * 1024;
 /// The first bytes of a redb file.
 const MAGIC: [u8; 9] = *b"redb\x1A\x0A\xA9\x0D\x0A";
 
-// The byte after the magic ("god byte" in redb's design.md). Its bit 0 tells which of two commits is the newest.
+// The byte after the magic ("god byte" in redb's design.md). Its bit 0 says which of redb's two commit slots is newer.
 const STATE_AT: u64 = MAGIC.len() as u64;
-/// The file was not closed cleanly: redb then checks all pages, checksums first, before it trusts any of them.
+/// If this bit is set, the file was not closed cleanly. redb then checks all pages, checksums first, before it trusts any of them.
 const STATE_UNCLEAN: u8 = 2;
-/// The last commit had two phases: if it is damaged, redb must not go back to the one before.
+/// If this bit is set, the last commit had two phases. redb then does not fall back to the previous commit if the last one is damaged.
 const STATE_TWO_PHASE: u8 = 4;
 
-/// Whether a store must exist. The node's identity decides this, not the file.
+/// Whether a store must exist. This depends on whether the node already has an identity, not on whether the file is present.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Expect {
     /// The node has no identity yet: there must be no store, or an empty one.
@@ -85,7 +85,7 @@ impl Store {
     /// Checks the whole store at `path` and opens it. `Expect::New` creates it if it is missing.
     ///
     /// # Errors
-    /// Every variant of [`StoreError`] except `Batch` and `Broken`. An existing file is then unchanged.
+    /// Any variant of [`StoreError`] except `Batch` and `Broken`. On error, an existing file is left unchanged.
     pub fn open(path: &Path, expect: Expect) -> Result<Store, StoreError> {
         match (fs::symlink_metadata(path), expect) {
             (Ok(_), _) => {}
@@ -101,7 +101,8 @@ impl Store {
         Ok(Store { path: path.into(), database, restored, broken: false })
     }
 
-    /// The content of the file when it was opened. Call it once and before the first write: a second call returns an empty state.
+    /// Returns what the file contained when it was opened. Call this once, before the first write. A second call returns an empty
+    /// state.
     pub fn load(&mut self) -> Restored {
         std::mem::take(&mut self.restored)
     }
@@ -110,7 +111,7 @@ impl Store {
     ///
     /// # Errors
     /// `Batch`: the batch would leave a gap in the log. Nothing was written, and the caller has a bug. Any other error: the disk failed,
-    /// and the file holds the state either before or after this batch. After each error, every later call fails too.
+    /// and the file holds the state either before or after this batch. After any error, all later calls fail too.
     pub fn write(&mut self, batch: &Batch) -> Result<(), StoreError> {
         if self.broken {
             return Err(StoreError::Broken { path: self.path.clone() });
@@ -244,7 +245,8 @@ fn verify(path: &Path) -> Result<Restored, StoreError> {
     let state = magic[MAGIC.len()];
     if state & STATE_UNCLEAN == 0 {
         // redb does not check a file that was closed cleanly, and would find damage only later. So mark the file as unclean in the overlay,
-        // which makes redb check it now. If a page is wrong, redb would go back one transaction; the callback refuses that.
+        // which makes redb check it now. If a page is damaged, redb would roll back the newest transaction. The callback below aborts the
+        // repair in that case.
         let overlay = overlay_of(path)?;
         overlay.write(STATE_AT, &[(state | STATE_UNCLEAN) & !STATE_TWO_PHASE]).map_err(|e| StoreError::io("read", path, e))?;
         let mut builder = builder();
@@ -268,7 +270,7 @@ fn overlay_of(path: &Path) -> Result<Overlay, StoreError> {
 fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreError> {
     let table_trouble = |e: TableError| match e {
         TableError::Storage(e) => StoreError::engine("read", path, e),
-        // The tables are missing or belong to another program: it is a redb file, but not one of discod.
+        // The tables are missing or belong to another program: it is a redb file, but not one that discod wrote.
         _ => StoreError::Foreign { path: path.into() },
     };
     let read_error = |e: redb::StorageError| StoreError::engine("read", path, e);
@@ -294,7 +296,7 @@ fn read(transaction: &ReadTransaction, path: &Path) -> Result<Restored, StoreErr
                 data.extend_from_slice(piece.map_err(read_error)?.1.value());
             }
             if data.len() != head.bytes {
-                return Err(StoreError::corrupt(path, format!("its snapshot has {} bytes of {}", data.len(), head.bytes)));
+                return Err(StoreError::corrupt(path, format!("its snapshot has {} bytes instead of {}", data.len(), head.bytes)));
             }
             Some(SnapshotRecord { index: head.index, meta: head.meta.to_vec(), data: Arc::new(data), reset_log: false })
         }

@@ -1,7 +1,8 @@
 //! A copy-on-write view of a store file: reads come from the file, writes stay in memory.
 //!
-//! redb repairs a file that was not closed cleanly as soon as it opens the file. But the file is the only copy of this node's Raft state.
-//! So redb first repairs this view. The store checks the result and discards what redb wrote.
+//! When redb opens a file that was not closed cleanly, it immediately repairs the file in place. That is risky, because the file is the
+//! only copy of this node's Raft state. So the store first lets redb repair this view instead. The store checks the result, and then
+//! discards redb's writes.
 
 use redb::StorageBackend;
 use std::{
@@ -13,8 +14,8 @@ use std::{
 };
 
 const PAGE: u64 = 4096;
-/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is rewriting the file, so the
-/// write fails.
+/// A normal repair writes only the header and the allocator's state. If redb writes more pages than this, it is doing more than a normal
+/// repair, so the overlay refuses the write.
 const PAGES_MAX: usize = 1024;
 
 #[derive(Debug)]
@@ -26,7 +27,8 @@ pub struct Overlay {
 #[derive(Debug)]
 struct Written {
     len: u64,
-    /// Only bytes before this position are read from the file. Truncating the view lowers it, so that bytes added later read as zeros.
+    /// Only bytes before this position are read from the file. Truncating the view lowers this value, so that bytes added later read as
+    /// zeros.
     file_len: u64,
     pages: BTreeMap<u64, Box<[u8; PAGE as usize]>>,
 }
@@ -54,7 +56,8 @@ impl Overlay {
     }
 }
 
-/// Splits `[offset, offset + len)` at page borders. Each part has the page number, the position in the page, and the range in the buffer.
+/// Splits `[offset, offset + len)` at page boundaries. Each part has the page number, the position in the page, and the range in the
+/// buffer.
 fn by_page(offset: u64, len: usize) -> impl Iterator<Item = (u64, usize, std::ops::Range<usize>)> {
     let mut at = 0;
     std::iter::from_fn(move || {
@@ -111,7 +114,7 @@ impl StorageBackend for Overlay {
         for (number, in_page, range) in by_page(offset, data.len()) {
             if !written.pages.contains_key(&number) {
                 if written.pages.len() == PAGES_MAX {
-                    return Err(io::Error::other("checking it would change it"));
+                    return Err(io::Error::other("the repair would change too many pages"));
                 }
                 let mut page = Box::new([0; PAGE as usize]);
                 self.read_below(written.file_len, number * PAGE, &mut page[..])?;

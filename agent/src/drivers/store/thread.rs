@@ -8,20 +8,20 @@ use std::{
     thread::{Builder, JoinHandle},
 };
 
-/// How many batches may wait while one is written. The replica has one outstanding batch; one more slot in the queue lets it send the
-/// next without waiting.
+/// How many batches may wait while one is written. The replica has one outstanding batch at a time. With one slot in the queue, it can send
+/// the next batch without blocking.
 const WAITING_MAX: usize = 1;
 /// This stack size is enough, because redb's trees are only a few levels deep. Unused stack takes no memory.
 const STACK_BYTES: usize = 512 * 1024;
 
-/// Sends batches to the store's thread. Dropping it waits for all batches that were sent, and closes the store.
+/// Sends batches to the store's thread. Dropping the handle waits until all sent batches are written, and closes the store.
 pub struct StoreHandle {
     jobs: Option<SyncSender<(u64, Batch)>>,
     thread: Option<JoinHandle<()>>,
 }
 
-/// Starts the store's thread. The thread calls `completion` once for each batch, in order, with the batch's number when it
-/// is durable. After an error it calls `completion` with the reason, and then never again.
+/// Starts the store's thread. The thread calls `completion` with the number of each batch, in order, as soon as the batch is durable. After
+/// an error, the thread calls `completion` one last time with the reason, and ends.
 ///
 /// # Errors
 /// The thread cannot be started.
@@ -44,7 +44,7 @@ impl StoreHandle {
     /// `completion` has already reported the failure.
     pub fn persist(&self, number: u64, batch: Batch) {
         if let Some(jobs) = &self.jobs {
-            // Sending fails only after the thread has ended, and it reported its failure before that.
+            // Sending fails only if the thread has ended, and the thread reports its failure before it ends.
             let _ = jobs.send((number, batch));
         }
     }

@@ -1,7 +1,7 @@
 //! Forks a child that waits until the parent has recorded its pid, and only then runs the program.
 //!
-//! std's `Command` cannot do this: it returns only after exec. If the parent dies first, the child reads end-of-file from its pipe instead
-//! of a byte, and exits without starting the program.
+//! std's `Command` cannot do this: it returns only after exec. The child waits for one byte on a pipe. If the parent dies before it sends
+//! the byte, the child reads end-of-file and exits without starting the program.
 
 use super::{check, memory::set_huge_pages, pid_of};
 use rustix::{
@@ -31,7 +31,7 @@ pub struct Program {
     pub data_bytes_max: Option<u64>,
     /// 0: the same priority as this process.
     pub nice: i32,
-    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C signal the program.
+    /// Standard input is a terminal and becomes the program's controlling terminal, so keys like Ctrl-C send signals to the program.
     pub terminal: bool,
     /// `None`: an ordinary program that runs outside any container.
     pub apart: Option<Apart>,
@@ -40,7 +40,7 @@ pub struct Program {
 /// Additional settings for starting a process that builds or enters a container.
 #[derive(Debug)]
 pub struct Apart {
-    /// The program's file, instead of `Program::path`. So the program needs no name in the file system.
+    /// A descriptor of the executable. It is used instead of `Program::path`, so the executable needs no path in the file system.
     pub file: Arc<OwnedFd>,
     /// The program keeps this descriptor under the same number.
     pub control: OwnedFd,
@@ -98,8 +98,8 @@ impl Status {
 }
 
 impl HeldChild {
-    /// Forks a child in its own session and process group. `stdio` are its input and its two outputs; it keeps no
-    /// other descriptor of this process, except [`Apart::control`]. `group`: the folder of the control group that the child begins in.
+    /// Forks a child in its own session and process group. `stdio` becomes its stdin, stdout and stderr. The child keeps no other
+    /// descriptor of this process, except [`Apart::control`]. `group` is the folder of the control group in which the child starts.
     ///
     /// # Errors
     /// As pipe(2) and clone3(2). Kernels before Linux 5.7 and some sandboxes refuse the call if `group` is set.
@@ -117,8 +117,9 @@ impl HeldChild {
             apart: program.apart.as_ref().map(|apart| (apart.file.as_raw_fd(), apart.control.as_raw_fd())),
         };
         let namespaces = program.apart.as_ref().map_or(0, |apart| apart.namespaces);
-        // SAFETY: other threads may hold locks that the child will never see released, even locks inside libc, which only libc's fork()
-        // releases. So until exec or _exit, the child only makes system calls on memory prepared above.
+        // SAFETY: at the fork, other threads may hold locks, and these stay locked for ever in the child. After clone3(2) this includes
+        // libc's internal locks, because only libc's fork() resets them. So until exec or _exit, the child only makes system calls on
+        // memory prepared above.
         let forked = match group {
             None if namespaces == 0 => check(unsafe { libc::fork() })?,
             _ => fork_into(namespaces, group)?,
@@ -132,15 +133,15 @@ impl HeldChild {
     /// Tells the child to start the program, and waits until it has done so.
     ///
     /// # Errors
-    /// The step that failed. The child has then ended.
+    /// The error names the step that failed. The child has already exited by then.
     pub fn release(mut self) -> Result<(), ExecFailure> {
         let failed = |step, source| ExecFailure { step, source };
-        let go = self.go.take().expect("only this takes it, and takes self");
-        // This fails if the child has ended already. Then its report says why, if it could still write one.
+        let go = self.go.take().expect("only `release` takes it, and `release` consumes self");
+        // This write fails if the child has already ended. In that case the child may have written the reason to the `failure` pipe.
         let told = (&go).write_all(&[1]);
         let mut report = [0; 5];
         match self.failure.read_exact(&mut report) {
-            // exec closes the pipe: no bytes mean success.
+            // A successful exec closes the pipe, so end-of-file without a report means that the program has started.
             Err(_) => told.map_err(|source| {
                 wait_for(self.pid);
                 failed(Step::Session, source)
@@ -158,7 +159,7 @@ impl HeldChild {
 
 impl Drop for HeldChild {
     fn drop(&mut self) {
-        // The child still waits. Without a byte in the pipe it exits, and we must reap it.
+        // If `release` was not called, the child is still waiting. Closing the pipe makes the child exit, and we must then reap it.
         if self.go.take().is_some() {
             wait_for(self.pid);
         }
@@ -178,8 +179,8 @@ fn fork_into(namespaces: u32, group: Option<&File>) -> io::Result<libc::pid_t> {
         arguments.flags |= CLONE_INTO_CGROUP;
         arguments.cgroup = group.as_raw_fd() as u64;
     }
-    // SAFETY: the kernel reads as many bytes as the structure has. Without CLONE_VM, the child has a copy of this process's memory, as
-    // after fork(2), and the caller keeps to the same rules there.
+    // SAFETY: we pass the exact size of the structure. Without CLONE_VM, the child has a copy of this process's memory, as
+    // after fork(2), so the caller must follow the same rules in the child.
     let answer = unsafe { libc::syscall(libc::SYS_clone3, &raw const arguments, size_of::<libc::clone_args>()) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer as libc::pid_t) }
 }
@@ -191,11 +192,12 @@ pub fn wait_for(pid: u32) -> Option<Status> {
     Some(Status::of(status.as_raw()))
 }
 
-/// How a child ended; works only once, because it reaps the child. `None`: the child still runs, or it is not a child of this process.
+/// Reaps a child without waiting, and returns how it ended. This works only once for each child. `None`: the child still runs, or it is not
+/// a child of this process.
 pub fn collect(pid: u32) -> Option<Status> {
     let pid = pid_of(pid).ok()?.as_raw_nonzero().get();
     let mut status = 0;
-    // SAFETY: the kernel writes one int into the one passed.
+    // SAFETY: the kernel writes one int into `status`.
     let collected = unsafe { libc::waitpid(pid, &raw mut status, libc::WNOHANG) };
     if collected != pid {
         return None;
@@ -207,7 +209,7 @@ pub(super) fn pointers(strings: &[CString]) -> Vec<*const libc::c_char> {
     strings.iter().map(|string| string.as_ptr()).chain([ptr::null()]).collect()
 }
 
-// On 32-bit machines, the system calls with which `prepare` sets the user and groups take 16-bit ids, and would truncate larger ones.
+// `prepare` sets the user and groups with raw system calls. On 32-bit machines, those calls take 16-bit ids and would truncate larger ones.
 const _: () = assert!(size_of::<usize>() == 8, "use the calls with 32-bit numbers here: SYS_setuid32, SYS_setgid32, SYS_setgroups32");
 
 /// Everything the child uses, as plain numbers and pointers.
@@ -230,7 +232,7 @@ impl Raw<'_> {
             Ok(false) => exit(),
             Ok(true) => {
                 let (path, arguments, environment) = (self.program.path.as_ptr(), self.arguments.as_ptr(), self.environment.as_ptr());
-                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all older than the fork.
+                // SAFETY: a NUL-terminated path and null-terminated arrays of NUL-terminated strings, all prepared before the fork.
                 match self.apart {
                     None => unsafe { libc::execve(path, arguments, environment).into() },
                     // SAFETY: as above; an empty path means the descriptor's own file.
@@ -243,7 +245,7 @@ impl Raw<'_> {
         };
         let number = failed.1.to_ne_bytes();
         let report = [failed.0 as u8, number[0], number[1], number[2], number[3]];
-        // SAFETY: five bytes on our stack, to a pipe of ours.
+        // SAFETY: the call reads the five bytes of `report`, and writes them to a pipe that we own.
         unsafe { libc::write(self.tell, report.as_ptr().cast(), report.len()) };
         exit()
     }
@@ -252,19 +254,19 @@ impl Raw<'_> {
     fn prepare(&self) -> Result<bool, Step> {
         let done_call = |step: Step, answer: libc::c_long| if answer == -1 { Err(step) } else { Ok(()) };
         let done = |step: Step, answer: libc::c_int| done_call(step, answer.into());
-        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory older than the fork.
+        // SAFETY (all blocks below): async-signal-safe calls on numbers and on memory prepared before the fork.
         done(Step::Session, unsafe { libc::setsid() })?;
         for (from, to) in self.stdio.into_iter().zip(0..) {
             // SAFETY: as above; std keeps 0 to 2 occupied, so no descriptor of ours has those numbers.
             done(Step::Descriptors, unsafe { libc::dup2(from, to) })?;
         }
         if self.program.terminal {
-            // SAFETY: as above. This process leads a session without a terminal, so it may take this one.
+            // SAFETY: as above. This process leads a session that has no controlling terminal yet, so it may acquire one.
             done(Step::Session, unsafe { libc::ioctl(0, libc::TIOCSCTTY, 0) })?;
         }
         self.close_others()?;
         if let Some((_, control)) = self.apart {
-            // SAFETY: as above. Without the flag close-on-exec, the program gets the descriptor.
+            // SAFETY: as above. Clearing close-on-exec lets the program inherit the descriptor.
             done(Step::Descriptors, unsafe { libc::fcntl(control, libc::F_SETFD, 0) })?;
         }
         if !self.told_to_go() {
@@ -298,15 +300,15 @@ impl Raw<'_> {
         Ok(true)
     }
 
-    /// Must run before the wait. Otherwise this child would keep the pipe of another waiting child open, and that child
-    /// would never read end-of-file from it.
+    /// Closes all inherited descriptors that this child does not need. This must happen before the child waits for its parent. Otherwise
+    /// this child could keep the write end of another waiting child's pipe open, and that other child would never read end-of-file.
     fn close_others(&self) -> Result<(), Step> {
         let (file, control) = self.apart.unwrap_or((self.wait, self.tell));
         let mut kept = [self.wait, self.tell, file, control].map(libc::c_int::unsigned_abs);
         kept.sort_unstable();
         let mut first = 3;
         for number in kept.into_iter().chain([u32::MAX]) {
-            // SAFETY: numbers only; nothing in this process uses those descriptors any more.
+            // SAFETY: the call takes no pointers, and nothing in this process uses those descriptors any more.
             if first < number && unsafe { libc::syscall(libc::SYS_close_range, first, number - 1, 0) } == -1 {
                 return Err(Step::Descriptors);
             }
@@ -318,7 +320,7 @@ impl Raw<'_> {
     fn told_to_go(&self) -> bool {
         let mut byte = 0_u8;
         loop {
-            // SAFETY: one byte into the one on our stack.
+            // SAFETY: the call writes at most one byte, into `byte`.
             match unsafe { libc::read(self.wait, (&raw mut byte).cast(), 1) } {
                 -1 if io::Error::last_os_error().raw_os_error() == Some(libc::EINTR) => {}
                 read => return read == 1,
@@ -329,15 +331,16 @@ impl Raw<'_> {
 
 /// Resets all signals: a program expects the defaults, but ignored signals and the signal mask survive exec.
 pub(super) fn reset_signals() {
-    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We bypass libc, because it reserves signals
-    // 32 and 33 for itself and lets children of posix_spawn ignore them.
+    // An all-zero `struct sigaction` of the kernel means SIG_DFL without flags. We use the raw system call, because libc refuses to change
+    // signals 32 and 33, which it reserves for itself. These two must be reset as well, because libc's posix_spawn leaves them ignored in
+    // its children.
     let default = [0_u64; 4];
     let (none, mask_bytes) = (ptr::null::<u64>(), 8_usize);
     for number in 1..=64 {
-        // SAFETY: the kernel reads one sigaction, which is no longer than the array; it refuses only signals that no process can ignore.
+        // SAFETY: the kernel reads one sigaction, which fits into `default`. The call fails only for signals that cannot be ignored anyway.
         unsafe { libc::syscall(libc::SYS_rt_sigaction, number as libc::c_int, default.as_ptr(), none, mask_bytes) };
     }
-    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls only read and write it.
+    // SAFETY: an all-zero sigset_t is a valid value to initialise; the calls access no other memory.
     unsafe {
         let mut none: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut none);

@@ -1,8 +1,8 @@
 //! Wraps Linux features that std does not offer. All `unsafe` code of the crate is in this module.
 //!
-//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` is left where rustix lacks a call, and between fork and exec.
-//! Most functions wrap one kernel or libc call and make no decisions. To review the crate's `unsafe` code, read only this folder
-//! (`tests/tidy/main.rs` enforces this).
+//! Most calls go through rustix, and so need no `unsafe` code here. `unsafe` remains only where rustix lacks a call, and between fork and
+//! exec. Most functions wrap one kernel or libc call and make no decisions. A review of the crate's `unsafe` code needs to cover only this
+//! folder: `tests/tidy/main.rs` checks that there is none elsewhere.
 
 #![allow(unsafe_code)]
 
@@ -45,21 +45,21 @@ use std::{
 pub use libc::{EOPNOTSUPP, O_NONBLOCK, SIGCONT, SIGHUP, SIGINT, SIGKILL, SIGSTOP, SIGTERM};
 pub use rustix::process::{Resource, getrlimit as limit};
 
-/// If a call returns -1, the error is in errno.
+/// Converts the return value of a libc call to a `Result`. -1 means that the call failed, and errno holds the error.
 fn check(answer: libc::c_int) -> io::Result<libc::c_int> {
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(answer) }
 }
 
 // ---- processes
 
-/// Which of the two processes returned from [`fork`].
+/// Tells the caller of [`fork`] whether it is the parent or the child.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fork {
     Parent { child: u32 },
     Child,
 }
 
-/// Forks this process. Refused if there are other threads: the child would have only this thread, so locks that the others hold would never
+/// Forks this process. Fails if there are other threads: the child would have only this thread, so locks that the others hold would never
 /// be released.
 ///
 /// # Errors
@@ -69,7 +69,7 @@ pub fn fork() -> io::Result<Fork> {
     if threads != 1 {
         return Err(io::Error::other(format!("cannot fork with {threads} threads")));
     }
-    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no lock is held by a thread it lacks.
+    // SAFETY: this is the only thread (checked above), so the child's memory is consistent and no other thread can hold a lock.
     match check(unsafe { libc::fork() })? {
         0 => Ok(Fork::Child),
         child => Ok(Fork::Parent { child: child.unsigned_abs() }),
@@ -97,7 +97,7 @@ pub fn replace_stdio(fd: impl AsFd, number: RawFd) -> io::Result<()> {
     }?)
 }
 
-/// A reference to one process. It never refers to another process, even if the pid is used again (pidfd_open(2), Linux 5.3).
+/// A reference to one process. It never refers to another process, even if the pid is reused (pidfd_open(2), Linux 5.3).
 #[derive(Debug)]
 pub struct ProcessHandle(OwnedFd);
 
@@ -112,11 +112,11 @@ impl ProcessHandle {
             Err(Errno::SRCH) => return Ok(None),
             Err(error) => return Err(error.into()),
         };
-        // Check the start time only now: if the pid was reused before we opened it, the time differs.
+        // Check the start time after opening the handle. If the pid was reused before we opened it, the start time differs.
         Ok((process_started(pid) == Some(started)).then_some(handle))
     }
 
-    /// Opens a handle to a child that was not waited for yet, so its number cannot belong to another process.
+    /// Opens a handle to a child that has not been reaped yet, so its pid cannot belong to another process.
     ///
     /// # Errors
     /// As pidfd_open(2).
@@ -136,7 +136,7 @@ impl ProcessHandle {
         }
     }
 
-    /// Waits until the process has ended, at most this long. Returns whether it has. The parent need not have reaped it.
+    /// Waits up to `at_most` for the process to end, and returns whether it has ended. A zombie counts as ended.
     ///
     /// # Errors
     /// As poll(2).
@@ -154,8 +154,8 @@ impl ProcessHandle {
 }
 
 impl ProcessHandle {
-    /// How the process ended, even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or the kernel
-    /// cannot tell (before Linux 6.15).
+    /// Returns how the process ended. This works even if it was not our child. `None`: it still runs, its parent has not reaped it yet, or
+    /// the kernel cannot tell (before Linux 6.15).
     pub fn status(&self) -> Option<Status> {
         /// `struct pidfd_info` (include/uapi/linux/pidfd.h) as of Linux 6.15.
         #[repr(C)]
@@ -192,8 +192,8 @@ pub fn signal_group(leader: u32, signal: i32) -> io::Result<()> {
     Ok(process::kill_process_group(pid_of(leader)?, signal_of(signal)?)?)
 }
 
-/// 0, 1 and negative numbers have special meanings ("my group", init, "all processes"): refuse them, so that no signal goes
-/// there by accident.
+/// Converts a pid. Refuses 0, 1 and values that would be negative as a `pid_t`. These have special meanings (the caller's process group,
+/// init, all processes), and we must not signal those targets by accident.
 fn pid_of(pid: u32) -> io::Result<Pid> {
     let raw = i32::try_from(pid).ok().filter(|pid| *pid > 1);
     raw.and_then(Pid::from_raw)
@@ -233,8 +233,8 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
     check(unsafe { libc::getifaddrs(&raw mut list) })?;
     let mut found = Vec::new();
     let mut next = list;
-    // SAFETY: `next` is null or an entry of the list, whose name ends with NUL and whose address, if any, is
-    // a sockaddr of the family it says, in memory of its own that is aligned for it.
+    // SAFETY: `next` is null or points to an entry of the list. The name of an entry ends with NUL. If an entry has an address, the address
+    // is a properly aligned sockaddr of the type that its `sa_family` names.
     while let Some(entry) = unsafe { next.as_ref() } {
         next = entry.ifa_next;
         if entry.ifa_addr.is_null() || entry.ifa_flags & libc::IFF_UP as libc::c_uint == 0 {
@@ -261,9 +261,9 @@ pub fn interface_addresses() -> io::Result<Vec<(String, IpAddr)>> {
 }
 
 /// Blocks these signals, so that they no longer end the process, and returns a descriptor from which [`next_signal`] reads
-/// them. Each is a `signalfd_siginfo` of 128 bytes, whose first four are the signal's number. Call this before the first
-/// thread starts, so that all threads inherit the mask. Children inherit it too: start them with [`prepare_child`]. The
-/// descriptor is non-blocking and close-on-exec.
+/// them. Each signal arrives as a `signalfd_siginfo` of 128 bytes, and the first four bytes hold the signal's number. Call this before the
+/// first thread starts, so that all threads inherit the mask. Child processes inherit the mask too, so start them with [`prepare_child`],
+/// which resets it. The descriptor is non-blocking and close-on-exec.
 ///
 /// # Errors
 /// As signalfd(2).
@@ -297,8 +297,8 @@ pub fn next_signal(mut fd: &File) -> io::Result<i32> {
 
 // ---- limits
 
-/// Sets the soft limit of this process; `None` means no limit. The hard limit stays, so the process or a child can raise the soft limit
-/// again.
+/// Sets the soft limit of this process; `None` means no limit. The hard limit is unchanged, so the process or a child can raise the soft
+/// limit again.
 ///
 /// # Errors
 /// As setrlimit(2): a value above the hard limit is refused.
@@ -320,27 +320,27 @@ pub fn ignore_file_size_signal() {
     unsafe { libc::signal(libc::SIGXFSZ, libc::SIG_IGN) };
 }
 
-/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. std does this at the start of a program.
+/// Makes a write to a closed pipe or socket fail with `EPIPE`, instead of ending the process. Normally std does this when a program starts.
 pub fn ignore_broken_pipes() {
     // SAFETY: SIG_IGN is a disposition that runs no code of ours.
     unsafe { libc::signal(libc::SIGPIPE, libc::SIG_IGN) };
 }
 
-/// Sets how early the kernel kills this process when memory runs out: from -1000 (never) to 1000 (first).
+/// Sets how likely the kernel is to kill this process when memory runs out: from -1000 (never) to 1000 (first).
 ///
 /// # Errors
-/// A lower value than before needs privileges.
+/// Lowering the value needs privileges.
 pub fn set_oom_score(score: i32) -> io::Result<()> {
     fs::write("/proc/self/oom_score_adj", score.to_string())
 }
 
-/// Closes every descriptor from `first` up, which the parent may have left open by mistake. Call it before this process
+/// Closes every descriptor numbered `first` or higher, in case the parent left some open by mistake. Call it before this process
 /// opens such a descriptor itself.
 ///
 /// # Errors
 /// As close_range(2); `ENOSYS` before Linux 5.9.
 pub fn close_descriptors_from(first: u32) -> io::Result<()> {
-    // SAFETY: by the caller's promise, nothing in this process owns these descriptors yet.
+    // SAFETY: the caller guarantees that nothing in this process owns these descriptors yet.
     let answer = unsafe { libc::syscall(libc::SYS_close_range, first, u32::MAX, 0) };
     if answer == -1 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }
@@ -352,17 +352,17 @@ pub fn close_descriptors_from(first: u32) -> io::Result<()> {
 pub fn processor_time(pid: u32) -> io::Result<Duration> {
     let pid = libc::pid_t::try_from(pid).map_err(|_| io::ErrorKind::InvalidInput)?;
     let (mut clock, mut time) = (0, libc::timespec { tv_sec: 0, tv_nsec: 0 });
-    // SAFETY: `clock` is ours to write; the answer is the error itself.
+    // SAFETY: the call writes only to the local variable `clock`. It returns the error number instead of setting errno.
     let error = unsafe { libc::clock_getcpuclockid(pid, &raw mut clock) };
     if error != 0 {
         return Err(io::Error::from_raw_os_error(error));
     }
-    // SAFETY: `time` is ours to write.
+    // SAFETY: the call writes only to the local variable `time`.
     check(unsafe { libc::clock_gettime(clock, &raw mut time) })?;
     Ok(Duration::new(time.tv_sec.unsigned_abs(), time.tv_nsec.unsigned_abs() as u32))
 }
 
-/// The bytes that a process without privileges may still write to the file system of `path`.
+/// Returns how many bytes are available to an unprivileged process on the file system that contains `path`.
 ///
 /// # Errors
 /// As statvfs(3).
@@ -371,10 +371,10 @@ pub fn free_bytes(path: &Path) -> io::Result<u64> {
     Ok(found.f_bavail.saturating_mul(found.f_frsize))
 }
 
-/// Ends this process with SIGALRM after `seconds`, even if it has become another program by then (execve(2)). 0 cancels the alarm.
+/// Sets an alarm that ends this process with SIGALRM after `seconds`. The alarm survives execve(2). 0 cancels the alarm.
 pub fn end_after(seconds: u32) {
-    // SAFETY: `set` lives here and is initialised by sigemptyset(3); the rest are numbers. The starter of this process may have blocked
-    // or ignored the signal, and execve(2) keeps both.
+    // SAFETY: `set` is a local variable that sigemptyset(3) initialises, and no other memory is passed. We unblock the signal and restore
+    // its default action, because our parent may have blocked or ignored it, and execve(2) preserves both settings.
     unsafe {
         let mut set: libc::sigset_t = std::mem::zeroed();
         libc::sigemptyset(&raw mut set);
@@ -385,8 +385,8 @@ pub fn end_after(seconds: u32) {
     }
 }
 
-/// The offset of the local time from UTC, in seconds, at the time `seconds` after 1970. It comes from `TZ` or /etc/localtime (tzset(3)),
-/// and is 0 if both are missing.
+/// Returns the local time's offset from UTC, in seconds, at the Unix time `seconds`. The offset comes from `TZ` or /etc/localtime
+/// (tzset(3)), and is 0 if both are missing.
 pub fn local_offset(seconds: i64) -> i64 {
     // SAFETY: an all-zero `struct tm` is a valid value, and localtime_r writes only into it.
     unsafe {
@@ -424,7 +424,8 @@ pub enum Ready {
     Write,
 }
 
-/// Waits until one of the descriptors is ready or the time is over. Returns which ones are ready. An entry that is `None` is never ready.
+/// Waits until one of the descriptors is ready or the timeout expires. Returns which ones are ready. An entry that is `None` is never
+/// ready.
 ///
 /// # Errors
 /// As poll(2). A signal is not an error: it only ends the wait early.

@@ -1,8 +1,8 @@
-//! Reads the logs of a service's tasks on this node as lines, ordered by time over all tasks.
+//! Reads the logs that a service's tasks have written on this node, and merges their lines in time order.
 //!
-//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for
-//! forgotten tasks whose logs are kept. It holds only one piece of each file in memory. Because it reads the disk, it runs
-//! on a helper thread (`Logs::on_disk`).
+//! The reader uses only the files on disk. So it also works on a node without a copy of the cluster's state, and for tasks that the cluster
+//! has already forgotten but whose logs still exist. It holds only one piece of each file in memory. Because it reads the disk, it runs on
+//! a helper thread (`Logs::on_disk`).
 
 use super::{
     KeptLog, Logs,
@@ -66,7 +66,7 @@ impl Reader {
         Ok(reader)
     }
 
-    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file takes space on the disk as long
+    /// Opens the logs of new tasks. Closes deleted logs that were read to their end, because a deleted file occupies disk space for as long
     /// as it is open.
     pub fn find_new(&mut self) -> io::Result<()> {
         self.cursors.retain(|cursor| !cursor.is_over());
@@ -114,7 +114,7 @@ struct Cursor {
     /// The file offset of the first byte that is not in `piece` yet.
     offset: u64,
     piece: Vec<u8>,
-    /// How many bytes were deleted before this reader could read them. The next line that it returns reports this number.
+    /// How many bytes were deleted before this reader could read them. The reader reports this number in an extra line before it continues.
     missed: u64,
     looks: Vec<Look>,
     head: Option<Line>,
@@ -126,8 +126,8 @@ impl Cursor {
         let file = plain_file::open(&source.log)?;
         let (looks, begin) = (source.looks()?, file::begin(&file)?);
         let mut offset = if wanted.tail == 0 { begin } else { tail(&file, begin, file.metadata()?.len(), wanted.tail)? };
-        // Skip lines that ended before `since_ms`. Stop at the first look at or after `since_ms`, because later looks may have earlier
-        // times again if the clock was set back.
+        // Skip lines that ended before `since_ms`. A `Look` records how long the log was at a certain time. Stop at the first look at or
+        // after `since_ms`, because if the clock was set back, looks further on in the list may have earlier times.
         if let Some(old) = looks.iter().take_while(|look| look.at_ms < wanted.since_ms).last() {
             // `+ 1`: if the log ended with a line feed at that look, the next line begins right after it.
             offset = offset.max(tail(&file, begin, old.length + 1, 1)?);
@@ -135,7 +135,7 @@ impl Cursor {
         Ok(Cursor { id, looks, source, file, offset, piece: Vec::new(), missed: 0, head: None })
     }
 
-    /// Whether the log was deleted and has been read to its end. Then its unfinished last line will never get a line feed.
+    /// Whether the log was deleted and has been read to its end. If so, an unfinished last line will never get its line feed.
     fn is_over(&self) -> bool {
         self.head.is_none() && self.file.metadata().is_ok_and(|about| about.nlink() == 0 && about.len() <= self.offset)
     }
@@ -169,13 +169,13 @@ impl Cursor {
     fn read_more(&mut self) -> io::Result<bool> {
         let length = self.file.metadata()?.len();
         if length < self.offset {
-            // The log was emptied, because its file system cannot punch holes.
+            // The log was truncated to zero, which happens on file systems that cannot punch holes.
             (self.offset, self.piece) = (0, Vec::new());
         }
         let mut piece = vec![0; PIECE];
         let read = self.file.read_at(&mut piece, self.offset)?;
-        // Find the log's beginning only after reading. While we read, the log's oldest part may have been deleted, and then we have read
-        // zeros.
+        // Find the log's beginning only after reading. The log's oldest part may be deleted during our read. In that case we have read
+        // zeros, and must discard them.
         let begin = file::begin(&self.file)?.min(length);
         if begin > self.offset {
             self.missed += begin - self.offset + self.piece.len() as u64;
@@ -187,7 +187,8 @@ impl Cursor {
         Ok(read > 0)
     }
 
-    /// The time of the first look at which the log was at least this long. The current time if there was no such look yet.
+    /// Returns the time of the first `Look` at which the log was at least `end` bytes long. Returns the current time if there is no such
+    /// look yet.
     fn time_of(&mut self, end: u64) -> io::Result<u64> {
         if self.looks.last().is_none_or(|look| look.length < end) {
             self.looks = self.source.looks()?;
@@ -197,7 +198,7 @@ impl Cursor {
     }
 }
 
-/// The offset at which the newest `lines` lines of the first `length` bytes begin.
+/// Returns the offset at which the last `lines` lines begin. Considers only the part of the file from offset `begin` to offset `length`.
 fn tail(file: &File, begin: u64, length: u64, lines: u32) -> io::Result<u64> {
     let (mut at, mut left) = (length, u64::from(lines));
     let mut piece = vec![0; PIECE];
@@ -242,7 +243,7 @@ mod tests {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let log = LogFile::in_folder(folder.path());
         let (long, many) = ("x".repeat(TASK_LOG_LINE_BYTES_MAX * 5 / 2), "a line\n".repeat(5_000));
-        // An unfinished line, a line longer than we show, and a clock that was set back.
+        // An unfinished line, a line above the maximum length, and a clock that was set back.
         let grown = [
             (10, "one\ntwo\n"),
             (20, "thr"),
@@ -267,7 +268,7 @@ mod tests {
             }
         }
         assert_eq!(read(folder.path(), 0, 0).1[2].text, b"three");
-        assert_eq!(read(folder.path(), 30, 0).0, 8, "from the line that was unfinished before");
-        assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines are not read");
+        assert_eq!(read(folder.path(), 30, 0).0, 8, "reading must start at the line that was unfinished at the previous look");
+        assert!(read(folder.path(), 70, 0).0 > 35_000, "older lines must not be read");
     }
 }

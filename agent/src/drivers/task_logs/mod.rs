@@ -1,6 +1,7 @@
 //! The logs of this node's tasks: one folder for each task, `<number>.<service>`, with the files `log` and `times`.
 //!
-//! The runner's mover writes the logs. The daemon reads them. When tasks are forgotten, it deletes the oldest of their logs.
+//! The mover (a child process of the runner) writes the logs. The daemon reads them. A task's log remains after the cluster has forgotten
+//! the task. Of the logs of forgotten tasks, the daemon keeps the newest few and deletes the others.
 
 pub mod direct;
 pub mod file;
@@ -23,9 +24,9 @@ use std::{
     time::Duration,
 };
 
-/// Replaces the `/` of a service's full name, `blog/web`, in file names. No service name contains it.
+/// In file names, this character stands for the `/` in a full service name such as `blog/web`. No service name contains this character.
 const SLASH: char = ':';
-/// How long a reader that follows a log waits before it looks for new lines: the first wait, and the longest wait when no lines come.
+/// The pause between two checks for new lines while following a log: its initial value, and its maximum when no lines arrive.
 const LOOK_FIRST: Duration = Duration::from_millis(50);
 const LOOK_MAX: Duration = Duration::from_millis(400);
 
@@ -57,18 +58,18 @@ impl Logs {
         Arc::new(Logs { folder, followers, turn: Arc::new(Semaphore::new(1)) })
     }
 
-    /// Runs work on the log files on a helper thread, one piece of work at a time.
+    /// Runs `work`, which accesses the log files, on a helper thread. Only one such piece of work runs at a time.
     pub async fn on_disk<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> T {
         let turn = self.turn.acquire_arc().await;
         helpers::unblock(move || {
-            // The work holds the permit, not the caller: the caller may be dropped before the work is done.
+            // Move the permit into the closure, because the caller's future may be dropped before the work is done.
             let _turn = turn;
             work()
         })
         .await
     }
 
-    /// `None`: there are `limits::LOG_STREAMS_MAX` followers already.
+    /// Registers a reader that follows logs. Returns `None` if there are already `limits::LOG_STREAMS_MAX` such readers.
     pub fn follow(&self) -> Option<Follower> {
         self.followers.try_acquire_arc().map(|place| Follower { _place: place, pause: LOOK_FIRST })
     }
@@ -97,7 +98,7 @@ impl Logs {
         Ok(logs)
     }
 
-    /// Deletes the logs of forgotten tasks, except the newest few. `known`: the tasks that are not forgotten.
+    /// Deletes the logs of forgotten tasks, except the newest few. `known` lists the tasks that the cluster still knows.
     ///
     /// # Errors
     /// The folder cannot be listed, or a log cannot be deleted.
@@ -117,7 +118,7 @@ pub struct Follower {
 }
 
 impl Follower {
-    /// Waits until it is time to look for new lines again: soon, if the last look found some.
+    /// Waits before the next check for new lines. The pause is short if the last check found lines, and otherwise doubles up to `LOOK_MAX`.
     pub async fn wait(&mut self, found_some: bool) {
         self.pause = if found_some { LOOK_FIRST } else { (self.pause * 2).min(LOOK_MAX) };
         async_io::Timer::after(self.pause).await;

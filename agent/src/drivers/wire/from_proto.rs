@@ -1,6 +1,6 @@
-//! Converts protobuf to `model`: requests, and the parts of other nodes' answers.
+//! Converts requests, and parts of other nodes' answers, from protobuf to `model`.
 //!
-//! Incoming data is parsed once, here. The code behind the services uses only the model's types.
+//! Incoming data is parsed once, here. The code behind the gRPC services sees only the model's types.
 
 use super::{
     projects,
@@ -25,14 +25,15 @@ use proto::v1;
 use std::collections::{BTreeMap, HashMap};
 use tonic::Status;
 
-/// The request's id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
+/// Parses a write request into its id and its operation. `new_keys` creates the keys of a new CA, if the request asks for one.
 ///
 /// # Errors
 /// `invalid`, naming the field.
 pub fn write(request: v1::WriteRequest, new_keys: impl FnOnce() -> Result<NextKeys, Status>) -> Result<(RequestId, Op), Status> {
     use v1::write_request::Op as Wire;
     if request.client == 0 {
-        // 0 means that the caller has set no id. Two such callers would look like one caller that repeats its request.
+        // 0 means that the caller has not set a client id. If we accepted it, the requests of two such callers would look like one repeated
+        // request.
         return Err(refuse("invalid", "`client` cannot be 0: choose a random number once, and increase `sequence` with each write"));
     }
     let id = RequestId { client: request.client, sequence: request.sequence };
@@ -108,10 +109,10 @@ fn volume(change: VolumeChange) -> Op {
     Op::Command(Command::Volume(change))
 }
 
-/// Converts a node's report. `from` is the node in the caller's certificate.
+/// Converts a node's report. `from` is the node named in the caller's certificate.
 ///
 /// # Errors
-/// `denied` if the report is for another node, `invalid` if its node id cannot be parsed.
+/// `denied` if the report is for another node, `invalid` if the report's node id cannot be parsed.
 pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status> {
     let node = node_id(&request.node)?;
     if node != from {
@@ -144,7 +145,7 @@ pub fn report(request: v1::ReportRequest, from: NodeId) -> Result<Report, Status
     })
 }
 
-/// Decodes a list of replicated records, as nodes send them to each other. Empty bytes give an empty list.
+/// Decodes a list of replicated records from the format that nodes exchange. Empty input decodes to an empty list.
 ///
 /// # Errors
 /// `invalid`, naming the field.
@@ -264,7 +265,7 @@ mod tests {
             let status = write(v1::WriteRequest { client: 1, sequence: 2, op }, || unreachable!("none asks for keys"))
                 .expect_err("an invalid message is refused");
             assert_eq!(code_of(&status), "invalid");
-            assert!(status.message().contains(named), "{} names {named}", status.message());
+            assert!(status.message().contains(named), "`{}` must name {named}", status.message());
         }
         let op = Some(Wire::Destroy(v1::Destroy {}));
         let nobody = write(v1::WriteRequest { client: 0, sequence: 2, op }, || unreachable!("none asks for keys"));

@@ -1,7 +1,8 @@
-//! The table of all commands. Add a command only when it works.
+//! The table of all commands. Add a command to the table only after it is implemented and works.
 //!
-//! Each file has the commands for one topic: their rows, what the parser returns for them, and tests. This file has their order in
-//! `--help`, the flags that they share, and the functions that find a command.
+//! Each file in this folder covers one topic. It has the table rows for that topic's commands, the types that the parser returns for them,
+//! and tests. `mod.rs` itself defines the order of the commands in `--help`, the flags that several commands share, and the functions that
+//! find a command.
 
 mod folder;
 mod images;
@@ -29,8 +30,8 @@ use std::net::SocketAddr;
 /// A row of the table: one command.
 pub type Spec = spec::Spec<Command>;
 
-/// A command with its operands and flags. Commands that begin with the same word, like `node ls` and `node rm`, share an enum, which is in
-/// the file with their rows.
+/// A command with its operands and flags. Commands that begin with the same word, like `node ls` and `node rm`, share an enum. That enum is
+/// defined in the same file as their rows.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Command {
     /// The words typed before `--help`. Empty: help for all commands.
@@ -49,7 +50,7 @@ pub enum Command {
         file: String,
         eject: bool,
     },
-    /// `take_over`: the id of the cluster that another folder has made and that this folder takes over.
+    /// `take_over`: the id of a cluster that was created from another project folder. This folder takes control of that cluster.
     Bootstrap {
         yes: bool,
         take_over: Option<String>,
@@ -69,7 +70,7 @@ pub enum Command {
     UpgradeFinish {
         yes: bool,
     },
-    /// `consent`: the cluster's name. A person types it to confirm that the lost managers never come back.
+    /// `consent`: the cluster's name. The user types it to confirm that the lost managers will never come back.
     Recover {
         consent: Option<String>,
     },
@@ -105,12 +106,12 @@ pub enum Command {
         listen: Option<SocketAddr>,
         health: Option<SocketAddr>,
     },
-    /// `port`: 0 for any free one. `open`: open a browser.
+    /// `port`: the port to listen on, or 0 for any free port. `open`: open a browser.
     Ui {
         port: u16,
         open: bool,
     },
-    /// `local`: the port of this machine; 0 for any free one.
+    /// `local`: the port on this machine, or 0 for any free port.
     Forward {
         service: String,
         port: u16,
@@ -120,7 +121,7 @@ pub enum Command {
         from: String,
         to: String,
     },
-    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` has one.
+    /// `command`: empty for a shell. `terminal`: the program gets a terminal if `disco` itself runs in a terminal.
     Exec {
         task: String,
         command: Vec<String>,
@@ -138,7 +139,7 @@ pub enum Command {
         yes: bool,
     },
     Completions(Shell),
-    /// Lists names for the shell completions. The text is the kind of names, like `services`.
+    /// Lists names for the shell completions. The string says what to list, such as `services`.
     Names(String),
 }
 
@@ -165,7 +166,7 @@ pub(super) const fn takes_rest(name: &'static str) -> Operand {
     Operand { name, required: false, takes_rest: true }
 }
 
-pub(super) const STALE: Flag = switch("stale", "answer from the asked node's own copy, even without a leader");
+pub(super) const STALE: Flag = switch("stale", "use the answering node's own copy of the state, even without a leader");
 pub(super) const ALL: Flag = switch("all", "show all projects");
 pub(super) const YES: Flag = switch("yes", "answer yes to every question");
 pub(super) const FOLLOW: Flag =
@@ -177,7 +178,7 @@ const OTHERS: &[Spec] = &[
         flags: &[],
         summary: "print the completion script for bash, zsh or fish",
         about: "bash: disco completions bash > ~/.local/share/bash-completion/completions/disco
-zsh:  disco completions zsh > a folder of $fpath, as _disco
+zsh:  disco completions zsh > DIR/_disco, where DIR is a folder in $fpath
 fish: disco completions fish > ~/.config/fish/completions/disco.fish",
         parse: |w| match w.required(0).as_str() {
             "bash" => Ok(Command::Completions(Shell::Bash)),
@@ -232,7 +233,7 @@ pub fn commands() -> impl Iterator<Item = &'static Spec> {
     .flatten()
 }
 
-/// Commands that the completion scripts run, not people.
+/// Commands that only the completion scripts run. `--help` does not list them.
 const HIDDEN: &[Spec] = &[Spec {
     words: &["__names"],
     operands: &[needs("KIND")],
@@ -247,7 +248,7 @@ pub fn find(words: &[String]) -> Option<&'static Spec> {
     commands().chain(HIDDEN).find(|s| s.words.iter().eq(words.iter()))
 }
 
-/// Whether these words are the beginning of longer commands, as `node` is.
+/// Whether these words are a prefix of longer commands. For example, `node` is a prefix of `node ls`.
 pub fn is_group(words: &[String]) -> bool {
     commands().any(|s| s.words.len() > words.len() && s.words.iter().zip(words).all(|(a, b)| a == b))
 }
@@ -261,7 +262,7 @@ pub fn flag(spec: Option<&'static Spec>, is: impl Fn(&Flag) -> bool) -> Option<&
     flags(spec).find(|f| is(f))
 }
 
-/// The error for words that do not name a command. If a command is similar, the hint suggests it.
+/// The error for words that do not name a command. If there is a similar command, the hint suggests it.
 pub fn unknown_command(typed: &[String]) -> Failure {
     let all = typed.join(" ");
     let failure = Failure::error(format!("there is no command `{all}`"));

@@ -37,7 +37,7 @@ pub enum VolumeCommand {
         node: String,
         yes: bool,
     },
-    /// `restore --from`.
+    /// `disco volume restore --from`: replaces the volume's data with the files of a local folder.
     Refill {
         name: String,
         from: String,
@@ -75,11 +75,11 @@ pub const SPECS: &[Spec] = &[
         words: &["volume", "import"],
         operands: &[needs("NAME"), needs("FROM")],
         flags: &[valued("node", "NODE", "the node that gets the data (default: the cluster chooses)")],
-        summary: "fill a new volume with a folder, or with a volume of Docker",
+        summary: "fill a new volume from a folder or a Docker volume",
         about: "disco volume import data ./data
 disco volume import data docker:app_data
 
-Do this before the first start of the service that uses the volume, and stop the program that used the data before.
+First stop the program that has used the data so far. Import the data before the volume's service starts for the first time.
 Owners (as numbers), modes, links and extended attributes stay the same. To read files of other users, run this as root.",
         parse: |w| {
             let node = w.value("node").map(str::to_owned);
@@ -91,23 +91,23 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         operands: &[needs("NAME")],
         flags: &[YES],
         summary: "give up a volume; its data is deleted after 7 days",
-        about: "A service that uses it starts again with an empty one. The cluster never removes a node with volumes, and never ends
-its machine, until you give up these volumes. Until its data is deleted, `disco volume restore` brings a volume back.
-NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it: its data is deleted now.",
+        about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
+its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data exists.
+To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
         words: &["volume", "restore"],
         operands: &[needs("NAME")],
         flags: &[
-            valued("to", "NODE", "the node that gets the copy (default: the volume's node; if it is lost, the one with the copy)"),
-            valued("as", "NEW", "make another volume of this name from the copy"),
-            valued("at", "TIME", "take the last copy that was made until TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
-            valued("from", "FOLDER", "take the files of a folder of this machine in place of a copy"),
+            valued("to", "NODE", "the node that gets the copy (default: the volume's node; if that node is lost, the one with the copy)"),
+            valued("as", "NEW", "restore the copy as a separate volume with this name"),
+            valued("at", "TIME", "use the last copy made at or before TIME: 3d (3 days ago), 14:30 or '2026-12-22 14:30'"),
+            valued("from", "FOLDER", "use the files in a local folder instead of a copy"),
             YES,
         ],
-        summary: "bring a volume back that was given up, or go on with a copy of it",
-        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, a copy becomes a volume: without --at, the newest.\nThe data that it replaces stays on its node; with --from, for 7 days.",
+        summary: "bring back a volume that was given up, or restore it from a copy",
+        about: "disco volume restore data --to n3     # n1, which had the volume, is lost\ndisco volume restore data --as old    # to compare the copy with the volume\ndisco volume restore data --at 3d     # `disco volume copies data` lists the times\ndisco volume restore data --from ./saved\n\nIf a volume of this name was given up, it comes back with its data; NAME.NUMBER chooses one of\nseveral, as `disco volume ls` shows them. Otherwise, and with --to, --as or --at, the volume is restored from a copy\n(the newest one, unless you give --at). The replaced data stays on its node; with --from, it stays for 7 days.",
         parse: |w| {
             let [to, new_name] = ["to", "as"].map(|flag| w.value(flag).map(str::to_owned));
             let at = w.value("at").map(units::since).transpose()?;
@@ -127,7 +127,7 @@ NAME.NUMBER is a volume that was given up before, as `disco volume ls` shows it:
         flags: &[YES],
         summary: "move a volume and its services to another node",
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
-The cluster completes the move even if you interrupt this command. To cancel it, name the node that the volume is on.
+The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
 If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
     },
@@ -136,7 +136,7 @@ If the move fails, the services continue on the old node. If it succeeds, the ol
         operands: &[needs("NAME")],
         flags: &[],
         summary: "list the copies of a volume, the oldest first",
-        about: "`disco volume restore NAME --at TIME` takes one of them. Times are those of this machine's time zone.",
+        about: "`disco volume restore NAME --at TIME` takes one of them. Times are in this machine's time zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Copies { name: w.required(0) })),
     },
     Spec {
@@ -152,7 +152,7 @@ If the move fails, the services continue on the old node. If it succeeds, the ol
         operands: &[needs("NAME")],
         flags: &[valued("to", "NODE", "the node that gets the copy (default: the cluster chooses)")],
         summary: "copy a volume now, to another node or to the bucket in cluster.js",
-        about: "The services that use the volume are paused for a moment, so that all files fit together.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
+        about: "The services that use the volume are paused for a moment, so that the copied files are consistent.\nLater copies only transfer what has changed. The volumes of linked services are copied too.\nWithout this command, each volume is copied every night.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Backup { name: w.required(0), to: w.value("to").map(str::to_owned) })),
     },
 ];

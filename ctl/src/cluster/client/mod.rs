@@ -1,10 +1,9 @@
-//! Sends requests to the cluster's managers. The client tries their addresses one after the other until a manager answers, within a time
-//! limit.
+//! Sends requests to the cluster's managers. The client tries their addresses in turn until a manager answers or a time limit expires.
 //!
-//! TLS accepts only the managers that the folder knows, so each answer comes from one of them. The folder learns of other managers,
+//! TLS accepts only the managers that the folder knows, so each answer comes from a known manager. The folder learns of other managers,
 //! addresses and certificate authorities only from these answers.
 //!
-//! Each write has a client id and a sequence number, with which the cluster recognises a repeated write and applies it only once. So the
+//! Each write has a client id and a sequence number. The cluster uses them to recognise a repeated write, and applies it only once. So the
 //! client can repeat a write after every temporary failure: no connection, a lost answer, a busy node, no leader. It does not repeat a
 //! request that was refused.
 
@@ -29,13 +28,13 @@ use tonic::{Code, Response, Status};
 /// Time limit for one attempt at one address. Without this limit, a node that hangs would use up the time for all other addresses.
 const ATTEMPT_MAX: Duration = Duration::from_secs(4);
 const PAUSE_FIRST: Duration = Duration::from_millis(50);
-/// Maximum pause between two attempts. It is short, because the client usually waits for an election, and a request costs little.
+/// Maximum pause between two attempts. It is kept short, because the client is usually waiting for an election, and a request is cheap.
 const PAUSE_MAX: Duration = Duration::from_millis(200);
 
-/// How long to repeat a request.
+/// How long to keep retrying a request.
 #[derive(Clone, Copy, Debug)]
 pub struct TimeLimits {
-    /// The time limit if a node answers, even if the answer is only "busy" or "no leader now".
+    /// The time limit that applies once a node has answered, even if the answer is only "busy" or "no leader now".
     pub answered: Duration,
     /// The time limit if no node can be reached.
     pub unreached: Duration,
@@ -63,11 +62,11 @@ pub enum CallError {
     Unanswered { tried: Vec<(String, String)>, remedy: Remedy },
 }
 
-/// What a person can do if no node answers.
+/// What the user can do if no node answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remedy {
     Start,
-    /// A node can be reached, but it rejects our certificate, or we reject the node's.
+    /// A node can be reached, but the node rejects our certificate, or we reject the node's certificate.
     Certificate,
     /// A manager can be reached, but this folder does not know it.
     Managers,
@@ -99,11 +98,11 @@ impl Remedy {
                  `disco ca issue DIR` in a folder that still has access, or `disco ca issue DIR --socket DATA_DIR/control.sock` on a manager"
             }
             Remedy::Managers => {
-                "if all managers were replaced since this folder was used last, `disco ca issue DIR` writes the new ones into it: run it in a \
-                 folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
+                "if all managers were replaced since this folder was last used, `disco ca issue DIR` writes the new ones into DIR: run it \
+                 in a folder that still has access, or on a manager with `--socket DATA_DIR/control.sock`; if neither is possible, remove \
                  .disco/managers, and `disco` trusts the first manager of the cluster that answers"
             }
-            Remedy::OtherSocket => "--socket must name the control.sock of a running discod; for most commands, of a manager",
+            Remedy::OtherSocket => "--socket must name the control.sock of a running discod; most commands need a manager",
         }
     }
 }
@@ -118,7 +117,7 @@ impl CallError {
             CallError::Refused { why, .. } => Failure::negative(what).because(why),
             CallError::Unanswered { tried, remedy } => {
                 let failure = Failure::negative(what);
-                let failure = if tried.is_empty() { failure.because("this folder knows no address of a node") } else { failure };
+                let failure = if tried.is_empty() { failure.because("this folder does not know any node's address") } else { failure };
                 let failure = tried.into_iter().fold(failure, |f, (address, why)| f.because(format!("{address}: {why}")));
                 failure.hint(remedy.hint())
             }
@@ -134,17 +133,17 @@ impl CallError {
     }
 }
 
-/// The managers that a manager's status lists.
+/// The managers listed in a status reply.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Roster {
     pub ids: Vec<NodeId>,
-    /// The addresses, in the order in which to try them: the leader's first, those of lost nodes last.
+    /// The addresses, in the order in which to try them. The leader comes first, and lost nodes come last.
     pub addresses: Vec<String>,
 }
 
 impl Roster {
-    /// Each member of the Raft group has the cluster's keys, so learners count as managers, too. If the node that answered
-    /// knows no leader, the result is empty: the managers may have changed since.
+    /// Lists the managers in `status`. Raft learners count as managers, too, because each member of the Raft group has the cluster's keys.
+    /// The result is empty if the node that answered knows no leader, because that node's list may be out of date.
     pub fn of(status: &v1::Status) -> Roster {
         let mut nodes: Vec<&v1::Node> = status.nodes.iter().filter(|node| node.member != 0 && !node.address.is_empty()).collect();
         if status.leader.is_none() {
@@ -158,7 +157,7 @@ impl Roster {
     }
 }
 
-/// The addresses in the same order, without empty and repeated ones.
+/// Removes empty and duplicate addresses, and keeps the order of the others.
 pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
     let mut seen = BTreeSet::new();
     addresses.into_iter().filter(|address| !address.is_empty() && seen.insert(address.clone())).collect()
@@ -167,7 +166,8 @@ pub fn distinct(addresses: impl IntoIterator<Item = String>) -> Vec<String> {
 /// The addresses at which a client outside the provider's network reaches these managers. `None`: the leader does not know all of these
 /// addresses yet.
 ///
-/// The cluster's own address is in the list even if a worker has it now, because it is the only address that never changes.
+/// The cluster's public address is the only address that never changes. So the list includes it too, even if it is currently attached to a
+/// worker.
 fn public_addresses(status: &v1::Status, managers: &[NodeId]) -> Option<Vec<String>> {
     let of_managers: Option<Vec<String>> = managers.iter().map(|id| status.public_node_addresses.get(&id.to_string()).cloned()).collect();
     let lacks_own = status.launch.contains_key(parameter::ADDRESS) && status.public_address.is_none();
@@ -195,7 +195,7 @@ pub struct Client {
     time_limits: TimeLimits,
     client: u64,
     sequence: u64,
-    /// Ignore the addresses that nodes advertise: this machine cannot reach them.
+    /// True if this machine cannot reach the addresses that nodes advertise. The client then ignores those addresses.
     outside: bool,
 }
 
@@ -276,7 +276,7 @@ impl Client {
         CallError::Unanswered { tried, remedy }
     }
 
-    /// Learns from a manager's status which nodes are managers, and their addresses.
+    /// Updates the known managers and their addresses from a manager's status.
     pub fn learn(&mut self, status: &v1::Status) {
         let managers = Roster::of(status);
         if managers.ids.is_empty() {
@@ -300,7 +300,7 @@ impl Client {
         }
     }
 
-    /// Replaces the cluster's addresses. Connections to addresses that remain are kept.
+    /// Replaces the list of addresses. If an address is in both the old and the new list, its connection is kept.
     pub fn reach(&mut self, addresses: &[String]) {
         let Key::Certificate(trust, managers) = &self.key else { return };
         let last_good = self.endpoints.get(self.good).map(|known| known.address.clone());
@@ -337,8 +337,8 @@ impl Client {
         self.call_for(ATTEMPT_MAX, worth_another_try, attempt).await
     }
 
-    /// `again`: whether to repeat the request after this error. A request with a longer limit than `ATTEMPT_MAX` is not
-    /// repeated after a timeout, because its outcome is unknown.
+    /// Tries `attempt` at each address until a node answers. `again` decides whether an error allows another attempt. If `attempt_max` is
+    /// longer than `ATTEMPT_MAX`, the request is not repeated after a timeout, because the node may have carried it out.
     async fn call_for<T, F>(
         &mut self,
         attempt_max: Duration,

@@ -16,12 +16,12 @@ use tonic::{Code, Status, Streaming};
 const PLAN_MAX: Duration = Duration::from_secs(130);
 /// Limit for a request that sends a program to a node.
 const PROGRAM_MAX: Duration = Duration::from_secs(300);
-/// Limit for a request for which a node asks a registry.
+/// Limit for a request that makes a node query an image registry.
 const REGISTRY_MAX: Duration = Duration::from_secs(30);
 const EVAL_MAX: Duration = Duration::from_secs(310);
 
 impl Client {
-    /// Changes something. The cluster applies the change only once, even if the client repeats the request.
+    /// Sends a write request. The cluster applies the change only once, even if the client repeats the request.
     pub async fn write(&mut self, op: write_request::Op) -> Result<v1::WriteReply, CallError> {
         self.sequence += 1;
         let request = v1::WriteRequest { client: self.client, sequence: self.sequence, op: Some(op) };
@@ -50,9 +50,9 @@ impl Client {
         }
     }
 
-    /// Asks a manager that has lost its majority to continue without the managers in `lost`. If `lost` is empty, the manager only
-    /// reports from which state it would continue. After a successful recovery the manager has a leader again, so it refuses a repeated
-    /// request.
+    /// Asks a manager to continue without the managers in `lost`, after the cluster has lost its majority. If `lost` is empty, the manager
+    /// only reports the state from which it would continue. After a successful recovery the manager has a leader again, so it refuses a
+    /// repeated request.
     pub async fn recover(&mut self, lost: Vec<String>) -> Result<v1::RecoverReply, CallError> {
         self.call(|mut grpc| {
             let request = v1::RecoverRequest { lost: lost.clone() };
@@ -66,7 +66,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.backup(v1::BackupRequest { index }).await }).await
     }
 
-    /// Gives the content of a backup to a new cluster, which will have `nodes` nodes. The client can repeat the request.
+    /// Sends the content of a backup to a new cluster. `nodes` is the size that the cluster shall have. The request is safe to repeat.
     pub async fn restore(&mut self, content: &[u8], nodes: u32) -> Result<(), CallError> {
         let pieces: Vec<_> = content.chunks(BACKUP_PIECE_BYTES).map(|data| v1::BackupPiece { data: data.to_vec(), nodes }).collect();
         self.call_for(PROGRAM_MAX, worth_another_try, |mut grpc| {
@@ -77,7 +77,7 @@ impl Client {
         .map(drop)
     }
 
-    /// Opens a stream that sends the answer now and after each change.
+    /// Opens a stream on which the node sends the answer to `query` now and after each change.
     pub async fn watch(&mut self, stale: bool, query: read_request::Query) -> Result<Streaming<v1::ReadReply>, CallError> {
         let request = v1::ReadRequest { stale, query: Some(query) };
         self.call(|mut grpc| {
@@ -121,7 +121,7 @@ impl Client {
         self.call(|mut grpc| async move { grpc.usage(v1::Done {}).await }).await
     }
 
-    /// Asks which image the service's image name currently refers to in the registry.
+    /// Asks a node to resolve the service's image name in the registry, to find the newest image with that name.
     pub async fn newest_image(&mut self, service: &str) -> Result<v1::NewestImageReply, CallError> {
         self.call_for(REGISTRY_MAX, worth_another_try, |mut grpc| {
             let request = slow(v1::ServiceName { name: service.to_owned() }, REGISTRY_MAX);
@@ -136,7 +136,8 @@ impl Client {
         start: v1::ExecStart,
         inputs: async_channel::Receiver<v1::exec_input::Input>,
     ) -> Result<Streaming<v1::ExecOutput>, CallError> {
-        // The program may already run when the connection breaks. So repeat the request only if the node has certainly not started it.
+        // The program may already be running when the connection breaks. So repeat the request only if it is certain that the node has
+        // not started the program.
         self.call_for(EVAL_MAX, was_not_taken, |mut grpc| {
             let first = stream::once(v1::exec_input::Input::Start(start.clone()));
             let all = first.chain(inputs.clone()).map(|input| v1::ExecInput { input: Some(input) });
@@ -145,8 +146,8 @@ impl Client {
         .await
     }
 
-    /// Opens a connection to a port of a task. `start` names the task and the port. As for `push_image`, put nothing into `pieces` before
-    /// the first reply.
+    /// Opens a connection to a port of a task. `start` names the task and the port. Put nothing into `pieces` before the first reply,
+    /// because the client may repeat the request until then.
     pub async fn tunnel(
         &mut self,
         start: &v1::TunnelPiece,
@@ -159,7 +160,8 @@ impl Client {
         .await
     }
 
-    /// Inspects or changes the data of a volume, as `ask` says. As for `push_image`, put nothing into `inputs` before the first reply.
+    /// Inspects or changes the data of a volume, as `ask` specifies. Put nothing into `inputs` before the first reply, because the client
+    /// may repeat the request until then.
     pub async fn volume(
         &mut self,
         ask: v1::VolumeAsk,
@@ -173,7 +175,7 @@ impl Client {
         .await
     }
 
-    /// Gives an image to the cluster. The archive may come from a pipe, which can be read only once. So do not put anything into `pieces`
+    /// Pushes an image to the cluster. The archive may come from a pipe, which can be read only once. So do not put anything into `pieces`
     /// before the first reply: until then, the client may repeat the request.
     pub async fn push_image(
         &mut self,
@@ -205,7 +207,7 @@ impl Client {
 
     /// Asks which program a node runs, or tells the node to take a step of an upgrade.
     pub async fn program(&mut self, asked: v1::ProgramRequest) -> Result<v1::ProgramReply, CallError> {
-        // `look` only reads and is quick. Before other steps, a manager may have to send a program to the node.
+        // The step `look` only reads, so it is quick. Before any other step, a manager may have to send a program to the node.
         let limit = if asked.step == "look" { ATTEMPT_MAX } else { PROGRAM_MAX };
         self.call_for(limit, worth_another_try, |mut grpc| {
             let request = slow(asked.clone(), limit);
@@ -214,8 +216,8 @@ impl Client {
         .await
     }
 
-    /// Gets a certificate for the key of this certificate request. `name`: the name of a new administrator. `deploy`: the
-    /// certificate may only apply this project.
+    /// Gets a certificate for the key in the certificate signing request `csr`. `name`: the name of a new administrator. `deploy`: if set,
+    /// the certificate's holder may plan and apply this project, and nothing else.
     pub async fn issue_admin(&mut self, csr: Vec<u8>, name: &str, deploy: Option<&Project>) -> Result<v1::IssueAdminReply, CallError> {
         self.sequence += 1;
         let (name, deploy) = (name.to_owned(), deploy.map(|project| project.name().to_owned()));
@@ -228,7 +230,7 @@ impl Client {
     }
 }
 
-/// Whether the node has certainly not started the request.
+/// Whether it is certain that the node did not start to carry out the request.
 fn was_not_taken(status: &Status) -> bool {
     let sent_on = matches!(code_of(status), "busy" | "elsewhere" | "not_a_manager");
     status.message().starts_with("cannot reach ") || sent_on

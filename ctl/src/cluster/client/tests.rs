@@ -19,17 +19,17 @@ use tonic::Request;
 pub struct FalseNode {
     answers: Arc<Mutex<VecDeque<Result<u64, Status>>>>,
     asked: Arc<Mutex<Vec<(u64, u64)>>>,
-    /// The answers to plans and expressions, in order.
+    /// The answers to `plan` and `eval` requests, in order.
     scripted: Arc<Mutex<VecDeque<Result<&'static str, Status>>>>,
     /// The answer to reads.
     pub status: Arc<Mutex<Option<v1::Status>>>,
-    /// The statuses that each stream sends, in order. After a `None`, the stream stays open and sends nothing. Without a `None`, the stream
-    /// ends after the last status.
+    /// For each watch stream, the statuses that it sends, in order. After a `None`, the stream stays open and sends
+    /// nothing. Without a `None`, the stream ends after the last status.
     pub streams: Arc<Mutex<VecDeque<Vec<Option<v1::Status>>>>>,
     /// If set, the node signs administrators' certificates with this CA.
     pub authority: Arc<Mutex<Option<Authority>>>,
-    /// The node is a worker that asks a manager to sign its callers' keys, as if the callers were joining nodes. So the certificates are
-    /// for nodes, not for administrators.
+    /// If true, simulates a worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes. The
+    /// resulting certificates are for nodes, not for administrators.
     signs_as_joiner: bool,
 }
 
@@ -63,7 +63,7 @@ impl Disco for FalseNode {
         self.next_scripted().map(|subject| Response::new(v1::PlanReply { changes: vec![change(subject)], ..Default::default() }))
     }
     async fn eval(&self, request: Request<v1::EvalRequest>) -> Result<Response<v1::EvalReply>, Status> {
-        assert!(request.metadata().contains_key("grpc-timeout"), "the request has its own time limit");
+        assert!(request.metadata().contains_key("grpc-timeout"), "the request must have its own time limit");
         self.next_scripted().map(|value| Response::new(v1::EvalReply { value: value.into(), error: String::new() }))
     }
     async fn recover(&self, _: Request<v1::RecoverRequest>) -> Result<Response<v1::RecoverReply>, Status> {
@@ -128,7 +128,7 @@ fn status_reply(status: Option<v1::Status>) -> v1::ReadReply {
     v1::ReadReply { index: 1, result: status.map(v1::read_reply::Result::Status) }
 }
 
-/// A refusal with a `disco-code`, which tells programs the reason.
+/// A refusal with a `disco-code`, the machine-readable reason.
 fn coded(status: Status, code: &'static str) -> Status {
     let mut status = status;
     status.metadata_mut().insert("disco-code", code.parse().unwrap());
@@ -162,7 +162,8 @@ pub fn with_node<T>(answers: Vec<Result<u64, Status>>, play: impl AsyncFnOnce(&m
     }))
 }
 
-/// The result of a write from a folder that knows one address, at which `server` listens.
+/// Starts `node` with the TLS identity `server`, and sends it a write from a client with the identity `folder`. Returns the result of the
+/// write.
 fn write_to(server: &Arc<Trust>, node: &FalseNode, folder: &Identity) -> Result<u64, String> {
     let executor = Arc::new(smol::Executor::new());
     let spawner = Spawner(executor.clone());
@@ -195,13 +196,13 @@ fn a_write_goes_only_to_a_manager_that_the_folder_knows() {
     enum Is {
         Manager,
         Worker,
-        /// A worker that asks a manager to sign its callers' keys, as if the callers were joining nodes.
+        /// A worker that gets its callers' keys signed by a manager, by pretending that the callers are new nodes.
         Forger,
         /// A manager of an earlier release, whose certificate does not say that it is a manager.
         Older,
     }
     let (unproven, unknown) = (Some("does not prove that it is a manager"), Some("is not one of the managers that this folder knows"));
-    // The server is node 1. A folder without managers was written by an earlier release.
+    // The server is node 1. An empty list of managers means that an earlier release wrote the folder.
     for (who, managers, refused) in [
         (Is::Manager, &[1, 2][..], None),
         (Is::Manager, &[], None),
@@ -246,7 +247,7 @@ fn managers_are_learned_from_a_node_with_a_leader() {
     let nodes = vec![node("a", 1, "lost", false), node("b", 3, "ready", false), node("c", 2, "ready", true), node("d", 0, "ready", false)];
     let status = v1::Status { leader: Some("c".repeat(16)), nodes, ..Default::default() };
     let roster = Roster::of(&status);
-    assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner counts as a manager, a worker does not");
+    assert_eq!(roster.addresses, ["c:5080", "b:5080", "a:5080"], "a learner must count as a manager, a worker must not");
     assert_eq!(roster.ids.len(), 3);
     assert_eq!(Roster::of(&v1::Status { leader: None, ..status }), Roster::default());
 }
@@ -260,7 +261,7 @@ fn a_repeated_write_keeps_its_id() {
         let asked = node.asked.lock().unwrap().clone();
         let me = asked[0].0;
         assert_eq!(asked, [(me, 1), (me, 1), (me, 1), (me, 2)]);
-        assert_eq!(client.good, 1, "the endpoint that answered is asked first");
+        assert_eq!(client.good, 1, "the endpoint that answered must be asked first");
     });
 }
 
@@ -279,7 +280,7 @@ fn an_expression_is_evaluated_only_once_even_if_the_answer_is_lost() {
         let error = client
             .eval(v1::EvalRequest { expression: "1 + 1".into(), ..Default::default() })
             .await
-            .expect_err("the node may have evaluated the expression");
+            .expect_err("an expression that may have been evaluated must not be sent again");
         assert_eq!(error.failure("cannot evaluate").in_one_line(), "cannot evaluate: this node is no longer the leader; ask again");
         assert_eq!(node.scripted.lock().unwrap().len(), 1);
     });
@@ -343,7 +344,7 @@ fn if_no_node_answers_the_error_names_every_address_and_reason() {
         assert_eq!(
             text,
             format!(
-                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must name the control.sock of a running discod; for most commands, of a manager\n"
+                "error: cannot scale to 3\n  caused by: {dead}: no such file\nhint: --socket must name the control.sock of a running discod; most commands need a manager\n"
             )
         );
     });

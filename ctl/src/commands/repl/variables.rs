@@ -1,7 +1,8 @@
 //! The variables of `disco repl`.
 //!
-//! The leader evaluates each line by itself and keeps nothing. So `disco` keeps the values of variables, and sends those that a line uses
-//! along with the line. A value that JSON cannot express, like a function, is declared again with the line that the person typed.
+//! The leader evaluates each line in isolation and keeps no state. So `disco` keeps the values of variables, and sends each line together
+//! with the variables that the line uses. JSON cannot express some values, such as functions. For such a value, `disco` sends the original
+//! line that declared the variable.
 
 use crate::folder::modules::tokens::{Token, Tokens};
 use serde_json::{Map, Value};
@@ -25,17 +26,18 @@ struct Variable {
     declaration: String,
 }
 
-/// A line as the leader gets it.
+/// A line in the form in which it is sent to the leader.
 pub struct Asked {
     pub text: String,
     line: String,
-    /// The variables that the line declares or changes. Empty: the leader's answer is the line's value.
+    /// The variables that the line declares or changes. If there are none, the leader answers with the line's value. Otherwise the leader
+    /// answers with the values of these variables.
     names: Vec<String>,
-    /// The line is an assignment, which has a value.
+    /// Whether the line is an assignment. Unlike a declaration, an assignment has a value to print.
     assigns: bool,
 }
 
-/// What to tell the person about a line that declares variables.
+/// What to print for a line that declares variables.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Kept {
     /// The value of an assignment.
@@ -73,7 +75,7 @@ impl Variables {
         Asked { text, line, names, assigns }
     }
 
-    /// Takes the leader's answer to a line that declares variables.
+    /// Stores the variables that a line has declared or changed, using the values in the leader's answer.
     ///
     /// # Errors
     /// The values are too long to be kept.
@@ -140,8 +142,8 @@ fn declared(tokens: &[Token]) -> Vec<String> {
         _ => return Vec::new(),
     }
     let (mut names, mut depth) = (Vec::new(), 0);
-    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer declare
-    // nothing.
+    // While the scan is inside an initializer, this is the bracket depth at which the initializer began. Names in an initializer are not
+    // declarations.
     let mut value: Option<i32> = None;
     for token in rest {
         match token {
@@ -212,7 +214,7 @@ mod tests {
         assert!(keep("const y = 2", r#"{ "$kind": 0, "values": { "y": 2 } }"#).0.starts_with("\nconst y = 2\n;"));
         assert_eq!(keep("const f = () => x", r#"{ "$kind": 1, "values": {} }"#).1, silent, "a function is kept as text");
         let (text, kept) = keep("let web = cluster.service('web')", r#"{ "$kind": 2, "values": {} }"#);
-        let note = kept.expect("the line is kept").note.expect("the person must know that the line runs again");
+        let note = kept.expect("the line is kept").note.expect("the user must be told that the line runs again");
         assert!(text.contains("{ web }") && note.contains("evaluated again"), "{text}\n{note}");
         let (text, kept) = keep("x += y", r#"{ "$kind": 0, "values": { "x": 3 } }"#);
         assert!(text.starts_with("let x = 1; let y = 2;\nx += y\n;"), "{text}");

@@ -1,8 +1,8 @@
-//! `disco ui`: the cluster in the person's browser.
+//! `disco ui`: shows the cluster in the user's browser.
 //!
-//! This process reads the cluster's state and serves one page, so the nodes need no web server. The page is at an address with a random
-//! part, because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content
-//! Security Policy identifies that script by a nonce, which changes with each start.
+//! This process reads the cluster's state and serves one page, so the nodes need no web server. The page's URL contains a random part,
+//! because other users of this machine can connect to the port, too. The browser runs only the page's own script: the Content Security
+//! Policy identifies that script by a nonce, which changes with each start.
 
 mod history;
 
@@ -29,7 +29,7 @@ const CANNOT: &str = "cannot show the cluster";
 const EVERY: Duration = Duration::from_secs(2);
 /// How many past log lines the page gets when it opens a log.
 const LOG_LINES: u32 = 200;
-/// How many log lines may wait for the browser.
+/// How many log lines may be queued for the browser.
 const LINES_AHEAD: usize = 64;
 
 pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, opens: bool) -> Result<Exit, Failure> {
@@ -65,7 +65,7 @@ pub async fn run(mut session: ClusterSession, spawner: &Spawner, port: u16, open
     Ok(Exit::Done)
 }
 
-/// Opens the person's browser, if this machine has a desktop. Otherwise the person uses the printed address.
+/// Opens the user's browser, if this machine has a desktop. Otherwise the user has to open the printed address.
 fn open(url: &str) {
     let has_desktop = ["DISPLAY", "WAYLAND_DISPLAY"].iter().any(|name| std::env::var_os(name).is_some_and(|value| !value.is_empty()));
     if has_desktop {
@@ -78,10 +78,10 @@ fn open(url: &str) {
 struct Cluster {
     status: v1::Status,
     usage: v1::UsageReply,
-    /// The processor times in the measurement before `usage`, and those in `usage`.
+    /// The processor times of the previous measurement and of the current measurement (`usage`).
     times: Option<(top::Times, top::Times)>,
     history: History,
-    /// Why the cluster did not answer last time.
+    /// The error, if the last request to the cluster failed.
     error: Option<String>,
 }
 
@@ -89,13 +89,13 @@ impl Cluster {
     fn learn(&mut self, status: v1::Status, usage: v1::UsageReply, now_ms: u64) {
         let now = top::Times::of(&usage);
         let before = self.times.take().map(|(_, last)| last);
-        // A single measurement does not show how much a node uses: this needs the difference between two.
+        // A node's processor use is the difference between two measurements, so the first measurement yields no value.
         self.history.add(now_ms, &usage, |node| now.percent(before.as_ref()?, node));
         let before = before.unwrap_or_else(|| top::Times::of(&usage));
         (self.status, self.usage, self.times, self.error) = (status, usage, Some((before, now)), None);
     }
 
-    /// `since_ms`: the newest point that the page has.
+    /// `since_ms`: the time of the newest chart point that the page already has.
     fn to_json(&self, since_ms: u64) -> Value {
         let usage = self.times.as_ref().map(|(before, now)| top::to_json(&self.usage, now, before));
         let links = self.usage.nodes.iter().flat_map(|node| node.links.iter().map(move |one| link::to_json(node, one)));
@@ -107,7 +107,7 @@ impl Cluster {
 }
 
 struct Ui {
-    /// The part of the address that other users do not know.
+    /// The random part of the URL, which other users of this machine do not know.
     secret: String,
     nonce: String,
     context: Context,
@@ -117,7 +117,7 @@ struct Ui {
 
 impl Ui {
     async fn look(&self, session: &mut ClusterSession) {
-        // Lock only after the answer, so that the page can read the previous state meanwhile.
+        // Take the lock only after the answer has arrived, so that the page can read the previous state meanwhile.
         let answered = session.look().await;
         let mut cluster = self.cluster.lock().unwrap_or_else(PoisonError::into_inner);
         match answered {
@@ -139,8 +139,8 @@ impl Ui {
         page
     }
 
-    /// The newest lines of a service, and then each new one, as JSON. The answer ends when the node that sends them fails; then the page
-    /// asks again.
+    /// Streams the newest log lines of a service as JSON, followed by each new line. The stream ends if the node that sends the lines
+    /// fails. The page then requests a new stream.
     async fn logs(&self, service: &str) -> Answer {
         let request = v1::LogsRequest { service: service.into(), follow: true, tail: LOG_LINES, ..Default::default() };
         let opened =
@@ -159,7 +159,7 @@ impl Ui {
                     }
                 }
             };
-            // End the request to the cluster as soon as the browser has left, even if the service writes no more lines.
+            // End the request to the cluster as soon as the browser disconnects, even if the service writes no more lines.
             futures_lite::future::or(send, to.closed()).await;
         };
         self.spawner.0.spawn(carry).detach();

@@ -1,7 +1,7 @@
-//! Replaces the program of the process that runs a node's tasks (`discod runner`), on machines where only root may replace it.
+//! Upgrades the runner (`discod runner`, which runs a node's tasks) on machines where only root is allowed to replace the runner's program.
 //!
-//! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the
-//! machines, as it did when it installed them.
+//! The nodes must not do this themselves: a compromised daemon could then make root run any program. So `disco` logs in to the machines, as
+//! it did when it installed the nodes.
 
 use super::{ClusterSession, look};
 use crate::folder::programs::Program;
@@ -17,15 +17,14 @@ use std::rc::Rc;
 pub struct Wanted {
     pub node: v1::Node,
     pub sha256: String,
-    /// `None`: the program from before the last upgrade, of which root has a copy.
+    /// `None` when returning to the program from before the last upgrade. Root has a copy of that program on the machine.
     pub program: Option<Rc<Program>>,
 }
 
-/// Replaces the runner's program on each node where the runner belongs to root and does not run the wanted program. If that fails on a
-/// node, continues with the others.
+/// Upgrades each runner that belongs to root and does not run the wanted program yet. If that fails on a node, continues with the others.
 ///
 /// # Errors
-/// The program was not replaced everywhere.
+/// The program could not be replaced on at least one node.
 pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Vec<Wanted>) -> Result<(), Failure> {
     let mut old = Vec::new();
     for wanted in wanted {
@@ -65,5 +64,5 @@ pub async fn renew(session: &mut ClusterSession, progress: &Progress, wanted: Ve
     let mut failures = failures.into_iter();
     let Some(first) = failures.next() else { return Ok(()) };
     failures.for_each(|other| progress.line(other.in_one_line()));
-    Err(first.hint("the nodes have the program, but not all processes that run their tasks: run the command again"))
+    Err(first.hint("the nodes have the program, but some of their task runners do not: run the command again"))
 }

@@ -1,4 +1,5 @@
-//! The number of copies, where they run, and what happens when they end or change.
+//! Converts the Compose fields that set the number of copies of a service, the nodes on which the copies run, and how they are restarted
+//! and updated.
 
 use super::Service;
 use super::container::{restart, size};
@@ -46,8 +47,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     copies(service)
 }
 
-/// Refuses several copies of a service with a named volume: the volume is on one node, and only one task may write to it. Gives a single
-/// copy the service's name as its host name.
+/// Fails if a service with a named volume has several copies: the volume is on one node, and only one task is allowed to write to it. If
+/// the service has only one copy, sets the host name of that copy to the service's name.
 fn copies(service: &mut Service) -> Result<(), String> {
     let is_one = service.options.get("replicas").is_none_or(|replicas| replicas.as_u64().is_some_and(|count| count <= 1));
     let volume = service.options.get("volumes").and_then(|volumes| {
@@ -134,7 +135,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     let known = ["parallelism", "order", "failure_action", "delay", "monitor", "max_failure_ratio"];
     for (field, value) in node.fields(&known)?.into_iter().filter(|(_, value)| !value.is_null()) {
         match field {
-            // 0: all at once.
+            // In Compose, 0 means that all copies are updated at once.
             "parallelism" => _ = update.insert("parallel".into(), json!(Some(value.number::<u32>()?).filter(|n| *n > 0).unwrap_or(1024))),
             "order" => _ = update.insert("order".into(), json!(value.string()?)),
             "failure_action" if value.string()? == "rollback" => _ = update.insert("rollback".into(), json!(true)),
@@ -148,7 +149,7 @@ fn update(service: &mut Service, node: &Node) -> Result<(), String> {
     Ok(())
 }
 
-/// Labels of nodes, like `node.labels.disk == ssd`, decide where a service may run.
+/// Converts constraints like `node.labels.disk == ssd`, which restrict a service to nodes with certain labels.
 fn placement(service: &mut Service, node: &Node) -> Result<(), String> {
     let mut labels = Options::new();
     for (field, value) in node.fields(&["constraints", "preferences", "max_replicas_per_node"])? {

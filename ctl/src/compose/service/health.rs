@@ -6,7 +6,7 @@ use crate::compose::yaml::{Node, Text, Value};
 use agent::model::health::GRACE_MS;
 use serde_json::{Map as Options, Value as Json, json};
 
-/// The environment variable for the command of a health check, if the command contains private values.
+/// The environment variable that holds the health check's command if that command contains private values.
 const VARIABLE: &str = "HEALTHCHECK";
 
 pub fn read(service: &mut Service) -> Result<(), String> {
@@ -29,13 +29,14 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             "interval" => _ = health.insert("every".into(), duration(value.duration_ms()?)),
             "timeout" => _ = health.insert("timeout".into(), duration(value.duration_ms()?)),
             "retries" => _ = health.insert("failures".into(), json!(value.number::<u32>()?)),
-            // If checks still fail after this period, Compose only counts the failures, but Disco ends the task. So ignore a period that is
-            // not longer than `GRACE_MS`: Disco must not end a database that is still creating its files.
+            // If checks still fail after this period, Compose only marks the container as unhealthy, but Disco ends the task. A short
+            // period could therefore end a database that is still creating its files. So use the period only if it is longer than Disco's
+            // default, `GRACE_MS`.
             "start_period" => match value.duration_ms()? {
                 0..=GRACE_MS => {}
                 ms => _ = health.insert("grace".into(), duration(ms)),
             },
-            // Disco checks a starting service often, whatever `start_interval` says.
+            // Ignore `start_interval`: Disco always checks a starting service frequently.
             _ => {}
         }
     }
@@ -56,12 +57,12 @@ fn test(node: &Node) -> Result<Option<Vec<Text>>, String> {
         (Some("NONE"), _) => Ok(None),
         (Some("CMD"), [_, command @ ..]) if !command.is_empty() => Ok(Some(command.to_vec())),
         (Some("CMD-SHELL"), [_, script]) => Ok(shell(script)),
-        _ => Err(node.place.error("`test` must be a text, or a list that begins with CMD, CMD-SHELL or NONE")),
+        _ => Err(node.place.error("`test` must be a string, or a list that begins with CMD, CMD-SHELL or NONE")),
     }
 }
 
-/// Everybody who can use the cluster can see the command of a check. So if it contains private values, the whole command becomes a secret,
-/// and the check runs it from a variable.
+/// A check's command is visible to all users of the cluster. So if the command contains private values, the whole command becomes a secret.
+/// The container gets that secret in an environment variable, and the check runs the variable's content as a shell command.
 fn without_secrets(service: &mut Service, command: Vec<Text>) -> Json {
     if !command.iter().any(Text::is_private) {
         return command.into_iter().map(|word| word.text).collect();

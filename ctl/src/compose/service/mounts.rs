@@ -1,11 +1,11 @@
-//! What a service adds to the files of its container: volumes, folders, files, secrets and configurations.
+//! What a service mounts into its container: volumes, folders, files, secrets and configurations.
 
 use super::{Service, plain_name};
 use crate::compose::load::plain_path;
 use crate::compose::yaml::{Node, Place, Value};
 use serde_json::{Map as Options, Value as Json, json};
 
-pub const NO_DOCKER: &str = "Disco runs containers without Docker, so there is no Docker that this service could use";
+pub const NO_DOCKER: &str = "Disco runs containers without Docker, so this service cannot use the Docker API";
 
 /// One entry of `volumes`.
 #[derive(Default)]
@@ -13,7 +13,7 @@ struct Mount {
     /// Empty: a volume without a name.
     source: String,
     target: String,
-    /// `None`: the source says whether this is a volume or a folder.
+    /// The mount's `type`. If it is `None`, the form of `source` decides whether the mount is a volume or a folder.
     kind: Option<String>,
     read_only: bool,
 }
@@ -23,7 +23,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for item in service.get("volumes").map_or(Ok(&[][..]), Node::items)? {
         let mount = if let Value::Map(_) = item.value { long(service, item)? } else { short(service, &item.place, &item.string()?)? };
         if !mount.target.starts_with('/') {
-            return Err(item.place.error(format!("`{}` is no absolute path in the container", mount.target)));
+            return Err(item.place.error(format!("`{}` is not an absolute path in the container", mount.target)));
         }
         if mount.kind.as_deref() == Some("tmpfs") {
             in_memory.push(mount.target);
@@ -32,7 +32,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
         let is_path = mount.source.starts_with(['.', '/', '~']) || mount.kind.as_deref() == Some("bind");
         let source = match &*mount.source {
             path if path.ends_with("/docker.sock") || path.ends_with("/podman.sock") => {
-                return Err(item.place.error(format!("`{}` cannot have {path}: {NO_DOCKER}", service.name)));
+                return Err(item.place.error(format!("`{}` cannot mount {path}: {NO_DOCKER}", service.name)));
             }
             path if is_path => service.path(path, &item.place)?,
             "" => format!("{}-{}{}", service.shared.stack, service.name, plain_name(&mount.target)),
@@ -49,7 +49,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
     for (place, text) in service.get("tmpfs").map_or(Ok(Vec::new()), Node::texts)? {
         let (path, options) = text.text.split_once(':').unwrap_or((&text.text, ""));
         if !options.is_empty() {
-            service.shared.notes.warn(place, format!("`{options}` of the folder {path} in memory has no effect"));
+            service.shared.notes.warn(place, format!("`{options}` has no effect on the in-memory folder {path}"));
         }
         in_memory.push(path.to_owned());
     }
@@ -79,7 +79,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
         [target] => ("", target, ""),
         [source, target] => (source, target, ""),
         [source, target, options] => (source, target, options),
-        _ => return Err(place.error(format!("`{text}` is no volume like \"data:/var/lib/data\""))),
+        _ => return Err(place.error(format!("`{text}` is not a volume like \"data:/var/lib/data\""))),
     };
     let mut mount = Mount { source: source.to_owned(), target: target.to_owned(), ..Mount::default() };
     for option in options.split(',') {
@@ -90,7 +90,7 @@ fn short(service: &Service, place: &Place, text: &str) -> Result<Mount, String> 
             "nocopy" | "shared" | "rshared" | "slave" | "rslave" => {
                 service.shared.notes.warn(place, format!("`{option}` of {target} in `{}` has no effect", service.name));
             }
-            other => return Err(place.error(format!("`{other}` is no option of a volume"))),
+            other => return Err(place.error(format!("`{other}` is not a volume option"))),
         }
     }
     Ok(mount)
@@ -160,7 +160,7 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>
             _ => {}
         }
     }
-    // An external volume exists before the stack, so its name does not begin with that of the stack.
+    // An external volume exists before the stack, so its name does not get the stack's name as a prefix.
     let full = named.unwrap_or_else(|| if is_external { plain_name(name) } else { own });
     let option = |name: &str| options.get(name).and_then(Json::as_str).unwrap_or_default();
     match (option("type"), option("device")) {
@@ -173,7 +173,7 @@ fn volume(service: &Service, name: &str, place: &Place) -> Result<Option<String>
     }
 }
 
-/// A secret or configuration: its path in the container, and its content.
+/// Returns the path in the container and the content of a secret or configuration.
 fn file(service: &Service, section: &str, item: &Node) -> Result<(String, Json), String> {
     let (mut source, mut target) = (String::new(), None);
     match &item.value {

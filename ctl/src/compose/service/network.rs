@@ -1,4 +1,4 @@
-//! The networks of a service, its names, and the services that it waits for.
+//! A service's networks, its host names, and the services that it waits for.
 
 use super::{Network, Service};
 use crate::compose::yaml::{Entry, Map, Node, Place, Value};
@@ -51,7 +51,7 @@ fn mode(service: &mut Service) -> Result<bool, String> {
             service.set("network", "host");
             return Ok(true);
         }
-        // In Docker's default network, containers cannot find each other by name. Here they can, which does no harm.
+        // In Docker's default network, containers cannot find each other by name. In Disco they can, which does no harm.
         "bridge" | "default" => return Ok(false),
         "none" => "each container has a network",
         _ => "containers do not share their networks",
@@ -107,7 +107,7 @@ fn network(service: &Service, name: &str, place: &Place, names: Vec<String>) -> 
                 let why = format!("the network `{name}` is not supported: containers have no address in the network of their node");
                 return Err(value.place.error(format!("{why}; `network_mode: host` uses the node's address")));
             }
-            // Each network includes all nodes, so these options change nothing.
+            // In Disco, each network spans all nodes, so these options change nothing.
             "driver" | "attachable" | "enable_ipv4" | "enable_ipv6" => {}
             option if option.starts_with("x-") => {}
             "internal" if !value.boolean()? => {}
@@ -177,11 +177,11 @@ fn condition(node: &Node) -> Result<&'static str, String> {
         "service_completed_successfully" => Ok("done"),
         other => Err(node
             .place
-            .error(format!("`{other}` is no condition: it is one of service_started, service_healthy, service_completed_successfully"))),
+            .error(format!("`{other}` is not a condition: use one of service_started, service_healthy, service_completed_successfully"))),
     }
 }
 
-/// Refuses the name of a service that does not exist, or whose profiles are not active.
+/// Fails if the service `name` does not exist, or if none of its profiles is active.
 fn must_run(service: &Service, name: &str, place: &Place) -> Result<(), String> {
     if service.shared.active.iter().any(|active| active == name) {
         return Ok(());

@@ -11,7 +11,7 @@ struct Published<'a> {
     place: &'a Place,
     /// The ports inside the container.
     inside: RangeInclusive<u16>,
-    /// The ports of the node. `None`: the node chooses.
+    /// The ports on the node. `None`: the node chooses them.
     outside: Option<RangeInclusive<u16>>,
     address: Option<String>,
     is_udp: bool,
@@ -26,14 +26,11 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             _ => short(&item.place, &item.string()?)?,
         };
         let address = entry.address.as_deref().map(|address| {
-            address
-                .trim_matches(['[', ']'])
-                .parse::<IpAddr>()
-                .map_err(|_| entry.place.error(format!("`{address}` is no address of the node")))
+            address.trim_matches(['[', ']']).parse::<IpAddr>().map_err(|_| entry.place.error(format!("`{address}` is not an IP address")))
         });
         match address.transpose()? {
             Some(address) if address.is_loopback() => {
-                let why = format!("only programs on the node could use port {}, so it is not published", entry.inside.start());
+                let why = format!("port {} is not published, because only programs on the node could use it", entry.inside.start());
                 service.shared.notes.warn(entry.place, why);
                 continue;
             }
@@ -70,7 +67,7 @@ pub fn read(service: &mut Service) -> Result<(), String> {
 
 /// `[[ADDRESS:][PORT]:]PORT[/PROTOCOL]`, where each port can be a range.
 fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
-    let wrong = || place.error(format!("`{text}` is no port like \"8080:80\""));
+    let wrong = || place.error(format!("`{text}` is not a port like \"8080:80\""));
     let (ports, protocol) = text.split_once('/').unwrap_or((text, "tcp"));
     let (before, inside) = ports.rsplit_once(':').map_or((None, ports), |(before, inside)| (Some(before), inside));
     let (address, outside) =
@@ -90,14 +87,14 @@ fn short<'a>(place: &'a Place, text: &str) -> Result<Published<'a>, String> {
 fn long(node: &Node) -> Result<Published<'_>, String> {
     let mut port = Published { place: &node.place, inside: 0..=0, outside: None, address: None, is_udp: false };
     for (field, value) in node.fields(&["target", "published", "host_ip", "protocol", "mode", "name", "app_protocol"])? {
-        let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is no port"));
+        let ports = || range(&value.string()?).ok_or_else(|| value.place.error("this is not a valid port"));
         match field {
             _ if value.is_null() => {}
             "target" => port.inside = ports()?,
             "published" if !value.string()?.is_empty() => port.outside = Some(ports()?),
             "host_ip" => port.address = Some(value.string()?).filter(|address| !address.is_empty()),
             "protocol" => port.is_udp = is_udp(&value.place, &value.string()?)?,
-            // `mode` is for Docker Swarm; the others are descriptions.
+            // `mode` is for Docker Swarm; `name` and `app_protocol` are only descriptions.
             _ => {}
         }
     }

@@ -18,8 +18,8 @@ pub fn read(service: &mut Service) -> Result<(), String> {
             match (pair.value, service.shared.variables.get(&pair.name)) {
                 (Some(text), _) => environment.insert(pair.name.clone(), service.shared.secrets.value(&text, service.name, &pair.name)),
                 (None, Some(value)) => environment.insert(pair.name.clone(), service.shared.secrets.keep(&pair.name, service.name, value)),
-                // An entry without a value takes its value from the variables that `disco` knows. This variable is not set there, so the
-                // container does not get it.
+                // An entry without a value takes its value from the variables that `disco` knows. Here `disco` knows no variable of that
+                // name, so the container does not get one.
                 (None, None) => environment.remove(&pair.name),
             };
         }
@@ -54,8 +54,8 @@ fn read_command(service: &mut Service) -> Result<(), String> {
         service.shared.notes.warn(place, "an empty `command` has no effect: the image's command runs");
         command = None;
     }
-    // Only `command` can have secrets. So move all words of `entrypoint` but the first one to `command`: the container runs the words of
-    // both as one command line.
+    // Only `command` can contain secrets. So if `entrypoint` has a private value, keep only its first word, and move its other words to the
+    // start of `command`. The command line stays the same, because the container runs `entrypoint` followed by `command`.
     if let Some((place, words)) = &mut entrypoint
         && words.iter().any(Text::is_private)
     {
@@ -79,7 +79,7 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     let Shared { secrets, variables, .. } = service.shared;
     let word = |(at, word): (usize, &Text)| {
         let name = format!("{}-{option}-{at}", service.name);
-        // `disco` may have split the value of a variable into several words. Then each word needs a secret of its own.
+        // `disco` may have split the value of a variable into several words. In that case, each word needs a secret of its own.
         match word.variable() {
             Some(variable) if variables.get(variable) != Some(&word.text) => secrets.keep(&name, service.name, &word.text),
             _ => secrets.value(word, service.name, &format!("{option}-{at}")),
@@ -88,7 +88,7 @@ fn words_of(service: &Service, words: &[Text], option: &str) -> Vec<Json> {
     words.iter().enumerate().map(word).collect()
 }
 
-/// Milliseconds as a text like `30s`.
+/// Formats milliseconds as a string like `30s`.
 pub fn duration(ms: u64) -> Json {
     let units = [(3_600_000, "h"), (60_000, "m"), (1_000, "s")];
     let unit = units.into_iter().find(|(length, _)| ms > 0 && ms.is_multiple_of(*length));

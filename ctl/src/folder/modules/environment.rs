@@ -1,6 +1,6 @@
-//! The module `disco/env`: variables of the person who runs `disco apply`, for cluster.js.
+//! The module `disco/env`: gives cluster.js the environment variables of the user who runs `disco apply`.
 //!
-//! Only the variables that a script imports by name are sent: others may be secret.
+//! `disco` sends only the variables that a script imports by name, because other variables may be secret.
 
 use super::imports;
 use crate::terminal::message::Failure;
@@ -43,9 +43,9 @@ mod tests {
         let mut modules = BTreeMap::from([("cluster.js".to_owned(), source.to_owned()), ("b.js".to_owned(), source.to_owned())]);
         let variable = |name: &str| (name != "MISSING").then(|| format!("\"{name}\"\n"));
         add(&mut modules, "cluster.js", variable).expect("the variables are set");
-        add(&mut modules, "b.js", variable).expect("as before");
+        add(&mut modules, "b.js", variable).expect("the variables are set");
         let expected = "export const TAG = \"\\\"TAG\\\"\\n\";\nexport const QUOTED = \"\\\"QUOTED\\\"\\n\";\n";
-        assert_eq!(modules[CALLERS_ENV], expected, "each variable once");
+        assert_eq!(modules[CALLERS_ENV], expected, "each variable must be exported only once");
         for (source, expected) in [
             ("import { MISSING } from 'disco/env'", "cluster.js needs the environment variable MISSING, which is not set"),
             ("import * as env from 'disco/env'", "cluster.js:1: an import of \"disco/env\" must name the variables"),

@@ -1,7 +1,7 @@
 //! Collects the modules of a cluster's script: cluster.js, and the modules and Compose files that it imports.
 //!
-//! `disco` sends the cluster only these files and the files that services refer to. All other files in the folder stay on this machine.
-//! Errors, such as a missing file or too large modules, are found here, before anything is sent.
+//! Only these files, and the files that services refer to, are sent to the cluster. All other files in the folder stay on this machine.
+//! Errors, such as a missing file or oversized modules, are found here, before anything is sent.
 
 mod environment;
 mod imports;
@@ -25,7 +25,7 @@ use std::ffi::OsString;
 use std::io;
 use std::path::Path;
 
-/// The module with which a cluster's script begins.
+/// The entry module of a cluster's script.
 pub const ENTRY: &str = "cluster.js";
 /// Size limit for a Compose file, and for each file that it names.
 const COMPOSE_BYTES_MAX: u64 = 1024 * 1024;
@@ -34,10 +34,10 @@ const NAMED: usize = 3;
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Modules {
-    /// The source text of each module, by its path inside the folder or its built-in name (`disco/env`). A Compose file is a module that
-    /// declares its services.
+    /// The source text of each module. The key is the module's path inside the folder, or its built-in name (`disco/env`). A Compose file
+    /// is converted to a JavaScript module that describes the file's services.
     pub texts: BTreeMap<String, String>,
-    /// The private values of the Compose files, by the names of their secrets.
+    /// The secrets that the Compose files need. Maps the name of each secret to its value.
     pub secrets: BTreeMap<String, String>,
     /// Warnings about the parts of the Compose files that have no effect.
     warnings: Vec<String>,
@@ -108,7 +108,8 @@ impl Modules {
         self.texts.insert(LIST.to_owned(), files.text());
     }
 
-    /// A digest of the names and source texts, which identifies this set of modules. The list of the packed files does not count.
+    /// A digest of the names and source texts, which identifies this set of modules. The digest does not include the list of the packed
+    /// files.
     pub fn digest(&self) -> String {
         let mut bytes = Vec::new();
         for (name, text) in self.texts.iter().filter(|(name, _)| *name != LIST) {
@@ -128,7 +129,7 @@ impl Modules {
         }
     }
 
-    /// The request that asks what these modules would change in a project.
+    /// Builds the request that asks what these modules would change in a project.
     pub fn request(&self, project: &Project) -> proto::v1::PlanRequest {
         proto::v1::PlanRequest { files: self.files(), project: project.name().to_owned(), rollback: false }
     }
@@ -149,7 +150,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
         if *owner != stack.file {
             return Err(Failure::negative(format!("cannot use {}", stack.file))
                 .because(format!("{owner} has a volume `{volume}` too, and both stacks would write to it"))
-                .hint("give one of the stacks another `name`, or the volume"));
+                .hint("rename the volume, or give one of the stacks another `name`"));
         }
     }
     Ok(())
@@ -158,7 +159,7 @@ fn claim(volumes: &mut BTreeMap<String, String>, stack: &Stack) -> Result<(), Fa
 /// Reads the stack of a Compose file in the project folder.
 ///
 /// # Errors
-/// The file is wrong, or needs something that Disco does not have. The message names file and line.
+/// The file is invalid, or needs a feature that Disco does not have. The message names the file and line.
 pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
     let read = |path: &Path| {
         let bytes = read_whole(path, COMPOSE_BYTES_MAX)?;
@@ -169,7 +170,8 @@ pub fn stack(context: &Context, name: &str) -> Result<Stack, Failure> {
     compose::read(&context.folder, name, environment, &read).map_err(|why| Failure::negative(format!("cannot use {name}")).because(why))
 }
 
-/// The project that a command is about: the one given with `--project`, otherwise the one that this folder's cluster.js belongs to.
+/// Returns the project that a command applies to. This is the value of `--project` if given, and otherwise the project of this folder's
+/// cluster.js.
 ///
 /// # Errors
 /// The name is not valid, or cluster.js exports it as something other than a plain string.
@@ -251,7 +253,7 @@ mod tests {
         let import = "import a from './a.yaml'; import b from './b.yaml';";
         let blog = stack("blog", "staging-db", "{}");
         let collect = |other: &str| Modules::collect(&folder(&[("cluster.js", import), ("a.yaml", &blog), ("b.yaml", other)]).1).map(drop);
-        let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both are called blog-staging-db").in_one_line();
+        let why = collect(&stack("blog-staging", "db", "{}")).expect_err("both volumes are called blog-staging-db").in_one_line();
         assert!(why.contains("cannot use b.yaml: a.yaml has a volume `blog-staging-db` too"), "{why}");
         collect(&stack("shop", "db", "{ external: true, name: blog-staging-db }")).expect("this stack shares the volume on purpose");
     }

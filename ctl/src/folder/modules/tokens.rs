@@ -1,7 +1,7 @@
-//! Splits the source text of a module into tokens, as far as this is needed to find imports and exports without running it.
+//! A minimal tokenizer, just good enough to find a module's imports and exports without running the module.
 //!
-//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to tell a word of the program from the same
-//! word in a comment, a string, a template or a regular expression.
+//! The code knows enough of JavaScript's lexical grammar (ECMA-262, section 12) to distinguish a word in the code from the same word in a
+//! comment, a string, a template or a regular expression.
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Token {
@@ -16,7 +16,7 @@ pub enum Token {
 pub struct Tokens<'a> {
     rest: std::iter::Peekable<std::str::Chars<'a>>,
     line: usize,
-    /// Whether the last token ended a value. Then `/` is a division; otherwise it begins a regular expression.
+    /// Whether the last token ended a value. If so, `/` is a division; otherwise it begins a regular expression.
     after_value: bool,
     /// For each `${` that is still open: the number of braces that are open inside of it.
     templates: Vec<usize>,
@@ -38,13 +38,14 @@ impl<'a> Tokens<'a> {
         while let Some(c) = self.rest.next_if(|c| is_name(*c)) {
             word.push(c);
         }
-        // After these words, a value begins. Any other word counts as the end of a value.
+        // These words are followed by a value. Any other word counts as the end of a value.
         const OPENERS: [&str; 12] = ["return", "typeof", "case", "in", "of", "new", "delete", "void", "throw", "await", "yield", "else"];
         self.after_value = !OPENERS.contains(&word.as_str());
         Token::Word(word)
     }
 
-    /// Reads up to the closing quote. Without one, the string ends with its line, because JavaScript allows no line break in it.
+    /// Reads up to the closing quote. If the closing quote is missing, the string ends at the end of the line, because JavaScript allows no
+    /// line break in a string.
     fn text(&mut self, quote: char) -> Token {
         let mut text = String::new();
         while let Some(c) = self.take().filter(|c| *c != quote && *c != '\n') {
@@ -57,7 +58,7 @@ impl<'a> Tokens<'a> {
         Token::Text(text)
     }
 
-    /// Reads up to the closing backtick or the next `${`. The tokens inside of `${` follow as tokens of their own.
+    /// Reads up to the closing backtick or the next `${`. The code inside `${…}` is then returned as ordinary tokens.
     fn template(&mut self) -> Token {
         while let Some(c) = self.take() {
             match c {

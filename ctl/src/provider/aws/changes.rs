@@ -1,5 +1,5 @@
-//! Compares the cluster's AWS resources with their desired state, and corrects them. This covers the ports that services want open, and
-//! changes that were made outside of Disco.
+//! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers both the ports that services
+//! request and any changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
 use crate::folder::context::Context;
@@ -33,10 +33,11 @@ fn lines(found: Vec<Drift>) -> Vec<String> {
     found.into_iter().map(|drift| format!("{} {}", drift.what, drift.detail)).collect()
 }
 
-/// `ask` works out which ports to open and close. Depending on the caller, it also applies these changes.
+/// Returns the changes to the open ports as lines of a plan. The callback `ask` computes the changes. Some callers pass a callback that
+/// also applies them.
 ///
 /// # Errors
-/// AWS does not answer, or the cluster's release does not say which ports it wants.
+/// AWS does not answer, or the cluster runs an earlier release that does not report the wanted ports.
 pub fn ports(
     context: &Context,
     ports: Option<&v1::OpenPorts>,

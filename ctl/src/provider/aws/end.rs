@@ -1,9 +1,9 @@
-//! Ends everything that a cluster has at AWS. The resources are found only by their tags.
+//! Deletes all AWS resources of a cluster. The resources are found only by their tags.
 //!
 //! With another account's credentials or another endpoint, AWS shows no resources, as if all were gone. Then `disco` would forget machines
 //! that still cost money, or launch them a second time. So if this folder has created resources, AWS must show at least one of them before
-//! `disco` does anything. `disco` ends the machines first and deletes their security group last. So AWS still shows one of the two after an
-//! interruption.
+//! `disco` does anything. `disco` ends the machines first and deletes their security group last. Because of this order, the check also
+//! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
 use super::{LOOK_AGAIN, Notes, failed, provider};
 use crate::project::Project;
@@ -11,11 +11,12 @@ use crate::terminal::message::Failure;
 use agent::drivers::provider::aws::parameter;
 use std::time::{Duration, Instant};
 
-/// The time limit for removing everything. Machines that are ending use their security group for another minute or two.
+/// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security
+/// group.
 const REMOVED_MAX: Duration = Duration::from_secs(600);
-/// How long the cluster's security group may be in use after its last machine has ended.
+/// How long to wait for the security group to become unused after the cluster's last machine has ended.
 const GROUP_FREE_MAX: Duration = Duration::from_secs(120);
-/// How long AWS may take until it lists a new resource.
+/// How long to wait for a new resource to appear in AWS's listings.
 const LISTED_MAX: Duration = Duration::from_secs(5);
 
 /// Checks that the credentials and the endpoint are those of the cluster's account.
@@ -43,18 +44,21 @@ pub async fn check_is_visible(project: &mut Project) -> Result<(), Failure> {
     Ok(())
 }
 
-/// The error if all machines have ended, but something else still uses the security group.
+/// Builds the error for the case in which all machines have ended but something else still uses the security group.
 fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
     let group = notes.parameters.get(parameter::GROUP).map_or("of the cluster", String::as_str);
     let failure = Failure::negative(format!("all machines have ended, but security group {group} cannot be deleted"));
     match strangers {
-        [] => failure.because("something that is not part of the cluster uses it, for example a load balancer or a database").hint(format!(
-            "`aws ec2 describe-network-interfaces --region {} --filters Name=group-id,Values={group}` names it; run `disco destroy` again when it uses another group",
-            notes.region
-        )),
+        [] => {
+            failure.because("something that is not part of the cluster uses it, for example a load balancer or a database").hint(format!(
+                "`aws ec2 describe-network-interfaces --region {} --filters Name=group-id,Values={group}` shows what uses the group; \
+                 move that resource to another group, then run `disco destroy` again",
+                notes.region
+            ))
+        }
         _ => failure
             .because(format!("{} uses it and is not part of the cluster", strangers.join(", ")))
-            .hint("give it another security group, or remove the rule that names this one; then run `disco destroy` again"),
+            .hint("give it another security group, or remove its rule that refers to the cluster's group; then run `disco destroy` again"),
     }
 }
 
@@ -71,9 +75,11 @@ pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     loop {
         let mut tell = |line| progress.line(line);
         if aws.delete_all(names_role, &mut tell).map_err(wrong)? {
-            // Store this before the security group is gone: AWS shows nothing of the cluster after that.
+            // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
+            // would fail without this flag.
             Notes::change(&project.context, |notes| notes.ended = true)?;
-            // If a machine still uses the group, that machine was being launched and is listed only now. Then repeat the whole loop.
+            // A machine that was still being launched may appear only now, and block the deletion of the group. The next iteration of the
+            // loop terminates that machine.
             if aws.remove_groups(&mut tell).map_err(wrong)? {
                 return Ok(Vec::new());
             }

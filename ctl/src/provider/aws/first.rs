@@ -14,14 +14,14 @@ use agent::model::instance::{InstanceSeen, parameter as shared};
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
-/// How long a running machine may take until its SSH server answers.
+/// How long to wait for a running machine's SSH server to answer.
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
 const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_ARM64), ("x86_64", parameter::PROGRAM_SHA256_X86_64)];
 
-/// `cluster.ssh_install()`: installs a node on the first machine, which originates the cluster. Installs nothing if this
-/// folder has a certificate.
+/// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
+/// certificate.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     let group = Notes::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
     let Some(group) = group else {
@@ -34,8 +34,8 @@ pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     project.end(STEP, outcome, |()| String::new())
 }
 
-/// Opens port 22 to this machine. If this machine's address cannot be determined, opens the port to all addresses that may reach the nodes.
-/// Returns the addresses as text. `purpose`: what happens while the port is open.
+/// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
+/// are permitted to reach the nodes. Returns the addresses as text. `purpose` tells the user what happens while the port is open.
 pub fn open(project: &Project, aws: &AwsProvider, notes: &Notes, group: &str, purpose: &str) -> Result<String, Failure> {
     let from = aws.own_address().map(|own| vec![own]).or_else(|_| super::callers(aws, notes))?;
     aws.open_ssh(group, &from).map_err(failed("cannot open port 22"))?;
@@ -65,7 +65,7 @@ pub fn close_after_cut(project: &mut Project) -> Result<(), Failure> {
         return Ok(());
     };
     let closed = close(project, &group);
-    // Without a certificate the step stays unfinished: client.js repeats it.
+    // If this folder has no certificate yet, leave the step unfinished in the journal, because client.js will repeat the step.
     if project.client()?.is_some() { project.end(STEP, closed, |()| String::new()) } else { closed }
 }
 
@@ -79,13 +79,13 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let shown = target.shown();
     let machine = Machine::connect(target, BOOT_MAX).await.map_err(|e| {
         let failure = e.failure(format!("cannot log in to {shown}"));
-        let outside = "if a proxy or a VPN gives SSH connections another address, run disco without it";
+        let outside = "if your SSH connections come from another address because of a proxy or VPN, run disco without the proxy or VPN";
         if e.may_pass() { failure.because(format!("port 22 is open only for {from}")).hint(outside) } else { failure }
     })?;
     exchange_host_key(project, &machine).await?;
     let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     let name = site.cluster.name.clone();
     let config = NodeConfig {
         name: "n1",
@@ -103,7 +103,8 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
         format!("{} sent ({:.1} MB)", path.display(), bytes as f64 / 1e6)
     });
     project.progress.line(format!("{} ({}): {sent}, installed", first.id, machine.arch));
-    // Store the digests before getting the certificate: later launches need them, and a folder with a certificate does not install again.
+    // Later launches need the digests. Store them before getting the certificate: once the folder has a certificate, a repeated bootstrap
+    // skips this function.
     let digests = keep_programs(project, &machine).await?;
     let notes = Notes::change(&project.context, |notes| notes.parameters.extend(digests))?;
     let reached = format!("{address}:{}", first.address.rsplit(':').next().unwrap_or_default());
@@ -121,9 +122,9 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
     })
 }
 
-/// The address at which this machine reaches the first instance. While the cluster's public address is attached to that instance, the
-/// instance's own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the
-/// first instance has its own address again.
+/// The address at which `disco` reaches the first instance. While the cluster's public address is attached to that instance, the instance's
+/// own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the first
+/// instance has its own address again.
 fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
     if notes.parameters.contains_key(shared::ADDRESS) {
         let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;
@@ -135,14 +136,14 @@ fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<Str
 }
 
 fn target(notes: &Notes, address: String) -> Target {
-    // The name of the image's first user follows from the image's name (EC2 User Guide, "default user name").
+    // The login user was derived from the name of the machine image (EC2 User Guide, "default user name").
     let user = notes.parameters.get(parameter::USER).cloned().unwrap_or_else(|| "ubuntu".into());
     let keys = Keys::of_this_user(notes.key.clone());
     Target { host: host(&address).to_owned(), port: 22, user, trust: Trust::Given(notes.pinned.clone()), keys, through: None }
 }
 
-/// Replaces the host key that came with the user-data by one that was created on the machine: all programs there can read the
-/// user-data. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
+/// Replaces the initial host key with one that is generated on the machine. The initial key is in the user-data, which all programs on the
+/// machine can read. `disco` accepts both keys until the exchange is complete, because an interruption may leave either one in place.
 async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), Failure> {
     if Notes::read(&project.context)?.host_key.is_none() {
         return Ok(());
@@ -164,7 +165,7 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
 }
 
 /// New machines fetch `discod` from a manager. The first node has the program for its own architecture, so this function stores the
-/// programs for other architectures on that node. Returns the launch parameters that name the programs' digests.
+/// programs for other architectures on that node. Returns the programs' digests as launch parameters.
 async fn keep_programs(project: &Project, machine: &Machine) -> Result<Vec<(String, String)>, Failure> {
     let places = project.context.places();
     let mut digests = Vec::new();

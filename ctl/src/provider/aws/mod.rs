@@ -1,12 +1,12 @@
-//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it finds the resources that it created by their
-//! tags.
+//! The `aws` provider: the steps of client.js on AWS. Each step can be repeated, because it uses tags to find the resources that it has
+//! already created.
 //!
 //! `disco` creates the first machine and what it needs (security group, role, address), and installs a node on it over SSH. The
 //! leader launches all later machines.
 //!
-//! `notes` is what the folder stores, `changes` compares AWS with what should be there, `first` installs the first machine, and `end`
-//! removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access to
-//! a cluster whose folder is lost.
+//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `first` installs the first
+//! machine, and `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and
+//! `login` get access to a cluster whose folder is lost.
 
 mod changes;
 mod end;
@@ -37,11 +37,11 @@ use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-/// How long an instance may take until it runs and has an address.
+/// How long to wait until an instance is running and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
-/// EC2 accepts a new role only after some seconds: repeat the launch for this long.
+/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new IAM role.
 const ROLE_MAX: Duration = Duration::from_secs(60);
-/// How long started instances may take until a leader answers. Their operating systems boot first.
+/// How long to wait for a leader to answer after instances were started. This includes the time that they take to boot.
 const BOOT_MAX: Duration = Duration::from_secs(180);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
 const GIB: u64 = 1024 * 1024 * 1024;
@@ -51,7 +51,7 @@ const GIB: u64 = 1024 * 1024 * 1024;
 pub fn provider(project: &mut Project) -> Result<AwsProvider, Failure> {
     let config = Notes::read(&project.context)?.config();
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     AwsProvider::new(&config, id, site.cluster.name.clone()).map_err(|e| Failure::error("cannot use AWS").caused_by(&e))
 }
 
@@ -95,7 +95,7 @@ impl Site for Aws {
     }
 
     /// Also checks that the credentials are those of the cluster's account, and closes port 22 if an installation was interrupted.
-    /// With wrong credentials, the options from client.js are not kept.
+    /// If the credentials are wrong, the options from client.js are not stored.
     async fn pick_up(&self, project: &mut Project, options: &Options) -> Result<(), Failure> {
         let (before, is_first_run) = (Notes::read(&project.context)?, project.settled.is_none());
         project.take_options(options)?;
@@ -116,8 +116,8 @@ impl Site for Aws {
         context.is_half_removed()
     }
 
-    /// Nodes report their private addresses, which this machine cannot reach. The provider knows the public ones sooner than
-    /// the leader does.
+    /// Nodes report their private addresses, which this machine cannot reach. So look up the public addresses instead. Ask EC2 for them,
+    /// because it knows them sooner than the leader does.
     fn addresses(&self, project: &mut Project, status: &v1::Status, managers: &Roster) -> Result<Vec<String>, Failure> {
         let is_manager = |seen: &InstanceSeen| {
             let node = status.nodes.iter().find(|node| node.instance.as_ref() == Some(&seen.id));
@@ -152,7 +152,8 @@ impl Site for Aws {
     }
 
     async fn revive(&self, project: &mut Project) -> Result<(), Failure> {
-        let hint = "EC2's console output of an instance shows the progress of the boot; `disco recover` continues without managers that are lost for good";
+        let hint = "an instance's console output in EC2 shows how far it has booted; \
+                    if managers are lost for good, `disco recover` continues without them";
         revive::run(project, Again { answers_within: BOOT_MAX, hint }, start_again).await
     }
 
@@ -210,7 +211,7 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
     start(project, round).await
 }
 
-/// `cluster.set_key_pair({ private, public })`: `private` is a file, `public` a file or the text of the key.
+/// `cluster.set_key_pair({ private, public })`: `private` is a file path. `public` is either a file path or the key itself.
 fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
     // Skip this step after a takeover: only the installation of the first machine needs the key, and the key may have been lost with the
     // old folder.
@@ -255,8 +256,8 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
     }
     let aws = provider(project)?;
     if project.client()?.is_some() {
-        // The cluster exists and does not answer. Launching another first machine would not help. Perhaps the port is closed to this
-        // machine's new address.
+        // The cluster exists but does not answer. Launching another first machine would not help. This machine's address may have changed,
+        // so allow its current address to reach the nodes' port.
         let first = first_left(project)?;
         let_us_in(project)?;
         return Ok(first);
@@ -274,13 +275,14 @@ async fn start_first(project: &mut Project, args: &Value) -> Result<InstanceSeen
 
 const DESTROY_FIRST: &str = "run `disco destroy` to delete the cluster's other resources; then `disco bootstrap` creates a new cluster";
 
-/// Returns the existing instance with the lowest ordinal. Use this only if the cluster has launched instances before.
+/// Returns the existing instance with the lowest sequence number. Use this only if the cluster has launched instances before.
 fn first_left(project: &mut Project) -> Result<InstanceSeen, Failure> {
     let none_left = || Failure::negative("all instances of this cluster are gone").hint(DESTROY_FIRST);
     project.seen()?.into_iter().next().ok_or_else(none_left)
 }
 
-/// Opens the nodes' port to this machine. Its address may have changed since the cluster was created.
+/// Allows the machine that runs `disco` to connect to the nodes' port. That machine's address may have changed since the cluster was
+/// created.
 fn let_us_in(project: &mut Project) -> Result<(), Failure> {
     let (aws, notes) = (provider(project)?, Notes::read(&project.context)?);
     let Some(group) = notes.parameters.get(parameter::GROUP) else { return Ok(()) };
@@ -293,7 +295,8 @@ fn let_us_in(project: &mut Project) -> Result<(), Failure> {
 /// An instance does not run within five minutes, or AWS refuses.
 async fn start(project: &mut Project, instances: &[InstanceSeen]) -> Result<(), Failure> {
     let aws = provider(project)?;
-    // Start all before waiting for the first. An instance that is still stopping cannot be started yet: `until_running` starts it later.
+    // Start all instances before waiting for any of them. An instance that is still stopping cannot be started yet: `until_running` starts
+    // it later.
     for InstanceSeen { id, .. } in instances.iter().filter(|seen| seen.state == InstanceState::Stopped) {
         aws.start(id).map_err(failed(format!("cannot start instance {id}")))?;
     }
@@ -327,15 +330,15 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
         }
         if started.elapsed() > RUNNING_MAX {
             return Err(Failure::negative(format!("instance {id} does not run"))
-                .because(format!("not within {} s", RUNNING_MAX.as_secs()))
+                .because(format!("timed out after {} s", RUNNING_MAX.as_secs()))
                 .hint("run `disco bootstrap` again to continue waiting"));
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     }
 }
 
-/// Creates the security group and the role, and decides the parameters of all launches and the first machine's host key. Stores
-/// them, so that a repeated bootstrap uses the same ones.
+/// Creates the security group, the role and the first machine's host key, and chooses the parameters for all launches. Stores these values,
+/// so that a repeated bootstrap reuses them.
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Notes, Failure> {
     let context = project.context.clone();
     let mut notes = Notes::read(&context)?;
@@ -345,7 +348,7 @@ fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Note
         let value_of = |name: &str| notes.parameters.get(name).cloned().unwrap_or_default();
         let kind = value_of(parameter::INSTANCE_TYPE);
         project.progress.line(format!(
-            "machines are {kind} ({}) of image {}",
+            "machines are of type {kind} ({}), with image {}",
             value_of(parameter::ARCHITECTURE),
             value_of(parameter::IMAGE)
         ));
@@ -398,7 +401,7 @@ fn callers(aws: &AwsProvider, notes: &Notes) -> Result<Vec<String>, Failure> {
 async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> Result<Launched, Failure> {
     let started = Instant::now();
     loop {
-        // `host_key` is `None` after the first login. At that time the machine exists already, and this launch only finds it.
+        // `host_key` is `None` after the first login. By then the machine already exists, so this launch request just returns it.
         let user_data = notes.host_key.as_ref().map(|key| {
             let key = crate::install::host_key::HostKey { private: key.private.clone(), public: key.public.clone() };
             key.user_data()
@@ -406,7 +409,7 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
         let first = FirstLaunch { parameters: notes.of_first(), user_data: user_data.unwrap_or_default() };
         let error = match aws.launch_first(&first) {
             Ok(launched) => return Ok(launched),
-            // The first instance was terminated later, and the cluster runs on the others.
+            // The first instance has since been terminated, and the cluster runs on the other instances.
             Err(ProviderError::Terminated { .. }) => {
                 let seen = first_left(project)?;
                 return Ok(Launched {
@@ -436,7 +439,7 @@ fn error_text(error: &ProviderError) -> String {
     std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
 }
 
-/// `cluster.attach_ip()`: a public address that stays the same. It points to the first machine, until the leader moves it.
+/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
 fn attach_ip(project: &mut Project) -> Result<String, Failure> {
     project.begin("attach_ip")?;
     let outcome = attach(project);

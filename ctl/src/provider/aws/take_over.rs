@@ -1,7 +1,8 @@
 //! Takes over a cluster on AWS after its project folder was lost. All machines keep running.
 //!
-//! `Notes::taking_over` is set from the person's consent until the folder has a certificate and the cluster's launch parameters. While it
-//! is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster that exists.
+//! `Notes::taking_over` is set when the user agrees to the takeover. It stays set until the folder has a certificate and the cluster's
+//! launch parameters. While it is set, `disco bootstrap` only continues the takeover, so it never launches a first machine for a cluster
+//! that exists.
 
 use super::{Notes, callers, failed, first, login, provider, start};
 use crate::folder::context::ClusterFile;
@@ -17,11 +18,11 @@ use std::time::Duration;
 /// The time limit of one request for a certificate.
 const ATTEMPT_MAX: Duration = Duration::from_secs(2);
 
-/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name in client.js. Continues a takeover
-/// that was interrupted. `is_first_run`: the folder had no journal before this command.
+/// Offers a takeover if this folder has created nothing yet and the account has a cluster with the name given in client.js. Continues a
+/// takeover that was interrupted. `is_first_run`: the folder had no journal before this command.
 ///
 /// # Errors
-/// The person does not agree, or no manager issues a certificate.
+/// The user does not agree, or no manager issues a certificate.
 pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), Failure> {
     let notes = Notes::read(&project.context)?;
     if project.has_taken_over() {
@@ -32,7 +33,8 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
         return if project.consent.take_over.is_some() { Err(refused) } else { Ok(()) };
     }
     let offered = offer(project, &notes.region).await;
-    // If this run has chosen the cluster's id, forget it, so that the person can choose another name or region.
+    // If the offer fails on the first run, forget the cluster id that this run has chosen, so that the user can choose another name or
+    // region.
     let cluster = offered.inspect_err(|_| drop(project.settled.take_if(|_| is_first_run)))?;
     Notes::change(&project.context, |notes| notes.taking_over = cluster.is_some())?;
     let Some(cluster) = cluster else { return Ok(()) };
@@ -40,23 +42,23 @@ pub async fn if_needed(project: &mut Project, is_first_run: bool) -> Result<(), 
     finish(project).await
 }
 
-/// The cluster that the person has agreed to take over. `None`: the account has no cluster with the name in client.js.
+/// The cluster that the user has agreed to take over. `None`: the account has no cluster with the name given in client.js.
 async fn offer(project: &mut Project, region: &str) -> Result<Option<ClusterFile>, Failure> {
     let Some(id) = find(project)? else { return Ok(None) };
     let agreed = project.agree_to_take_over(&Stranger { id, name: None, machines: format!("machines in {region} are nodes") }).await;
     let second = if project.backup.is_some() {
-        "to try a restore beside it, use another region"
+        "to try a restore while that cluster keeps running, use another region"
     } else {
         "a second cluster in this region needs another name in client.js"
     };
     agreed.map(Some).map_err(|failure| failure.because(second))
 }
 
-/// Refuses `disco destroy` after a failed takeover: the person may only want to clean up the folder.
+/// Refuses `disco destroy` after a failed takeover, because the user may just want to clean up the folder, not destroy the cluster.
 pub fn check_has_access(project: &mut Project) -> Result<(), Failure> {
     if project.has_taken_over() && Notes::read(&project.context)?.taking_over && project.client()?.is_none() {
-        return Err(Failure::negative("this folder has not finished taking the cluster over, so it ends no machine")
-            .hint("`disco bootstrap` continues the takeover; to give it up, remove .disco"));
+        return Err(Failure::negative("this folder has not finished taking the cluster over, so it will not terminate any machines")
+            .hint("`disco bootstrap` continues the takeover; to abandon it, remove .disco"));
     }
     Ok(())
 }
@@ -84,7 +86,7 @@ fn find(project: &mut Project) -> Result<Option<ClusterId>, Failure> {
 async fn finish(project: &mut Project) -> Result<(), Failure> {
     let aws = provider(project)?;
     let group = aws.existing_group().map_err(failed("cannot take the cluster over"))?;
-    // From now on, `disco destroy` notices if the credentials are those of another account.
+    // Record the group, so that `disco destroy` notices if it is run with another account's credentials.
     let notes = Notes::change(&project.context, |notes| drop(notes.parameters.insert(parameter::GROUP.into(), group.id.clone())))?;
     aws.open_port(&group.id, &callers(&aws, &notes)?).map_err(failed("cannot open the nodes' port"))?;
     let admitted = if project.client()?.is_none() { get_certificate(project, &aws, &notes, &group.id).await } else { Ok(()) };
@@ -95,12 +97,13 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
     project.remember(&status)?;
     if status.launch.is_empty() {
         return Err(Failure::negative("this folder can use the cluster now, but cannot change how it launches machines")
-            .because("the cluster runs an earlier release of Disco, or its first bootstrap did not end")
+            .because("the cluster runs an earlier release of Disco, or its first bootstrap did not finish")
             .hint("run `disco upgrade`, `disco bootstrap`, and `disco upgrade` again; `disco destroy` works already"));
     }
     Notes::change(&project.context, |notes| {
         notes.parameters = status.launch.clone().into_iter().collect();
-        // A thief of the lost folder may have changed the parameters. These three decide where credentials go and which rules `disco` edits.
+        // An attacker who has the lost folder may have changed the cluster's parameters. So do not take the endpoint, the region and the
+        // security group from the cluster: they decide where `disco` sends credentials and which firewall rules it edits.
         notes.parameters.remove(parameter::ENDPOINT);
         notes.parameters.extend(notes.endpoint.clone().map(|endpoint| (parameter::ENDPOINT.to_owned(), endpoint)));
         notes.parameters.extend([(parameter::GROUP.to_owned(), group.id), (parameter::REGION.to_owned(), notes.region.clone())]);
@@ -108,7 +111,7 @@ async fn finish(project: &mut Project) -> Result<(), Failure> {
         (notes.taking_over, notes.keeps_role) = (false, true);
     })?;
     let [kind, image] = [parameter::INSTANCE_TYPE, parameter::IMAGE].map(|name| plain(status.launch.get(name).map_or("?", String::as_str)));
-    project.progress.line(format!("the cluster keeps {} machines, {kind} of image {image}", status.desired_nodes));
+    project.progress.line(format!("the cluster maintains {} machines of type {kind}, with image {image}", status.desired_nodes));
     project.progress.line("bootstrap() of client.js has not run; check its `scale()` before you run `disco bootstrap` again");
     project.tell_of_others();
     project.skips_steps = true;
@@ -122,7 +125,7 @@ async fn get_certificate(project: &mut Project, aws: &AwsProvider, notes: &Notes
     if outcome.is_ok() || stopped.is_empty() {
         return outcome;
     }
-    // The cluster may have no leader without these machines.
+    // The cluster may be unable to elect a leader without the stopped machines, so start them and try again.
     start(project, &stopped).await?;
     ask_running(project, aws).await
 }

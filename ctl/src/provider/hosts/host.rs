@@ -12,7 +12,7 @@ use std::time::Duration;
 
 pub fn cluster_of(project: &mut Project) -> Result<(ClusterId, String), Failure> {
     let site = project.settled()?;
-    let id = site.cluster.cluster_id().expect("the journal's id was parsed before it was taken");
+    let id = site.cluster.cluster_id().expect("the id was validated when the journal was read");
     Ok((id, site.cluster.name.clone()))
 }
 
@@ -35,12 +35,13 @@ pub async fn install(project: &Project, entry: &Entry, machine: &Machine, found:
     Ok(())
 }
 
-/// Gets this folder a certificate from the node on this host.
+/// Obtains a certificate for this folder from the node on this host.
 pub async fn admit(project: &mut Project, entry: &Entry, machine: &Machine) -> Result<(), Failure> {
     admission::through(project, machine, &format!("host {}", entry.address), None, &entry.node_address()).await
 }
 
-/// Records that something may be installed on the host. Call this before an installation, so that `disco destroy` finds the host.
+/// Marks the host as one on which `disco` might have installed something. Call this before an installation, so that `disco destroy` finds
+/// the host.
 pub fn touch(project: &Project, entry: &Entry) -> Result<(), Failure> {
     let mut inventory = Inventory::read(&project.context)?;
     inventory.hosts.iter_mut().filter(|known| known.ordinal == entry.ordinal).for_each(|known| known.touched = true);
@@ -69,16 +70,16 @@ pub async fn visit(entry: Entry, target: Target) -> Result<Visit, Failure> {
     Ok(Visit { entry, machine, found })
 }
 
-/// Uninstalls the node from a host, and records that nothing is installed there. If `staying` lists the host's node under a different
-/// address, the node stays installed, and only the inventory entry changes. A node that belongs to another cluster also stays installed; in
-/// that case, this function returns a message that says so.
+/// Uninstalls the node from a host, and records that nothing is installed there. `staying` lists the nodes that remain in the cluster. If
+/// the host's node is in that list under a different address, the node stays installed, and only the inventory entry changes. A node that
+/// belongs to another cluster also stays installed; in that case, this function returns a message that says so.
 pub async fn uninstall(project: &mut Project, entry: &Entry, staying: &[v1::Node]) -> Result<Option<String>, Failure> {
     let machine = connect(project, entry).await?;
     let found = look(&machine).await?;
     let (cluster, _) = cluster_of(project)?;
     let mut stays = None;
     if let Some(node) = ownership::known_elsewhere(staying, entry, &found) {
-        project.progress.line(format!("host {} is not uninstalled: it is node {}, at {}", entry.address, node.name, node.address));
+        project.progress.line(format!("not uninstalling from host {}: it is still node {}, at {}", entry.address, node.name, node.address));
     } else if let Err(failure) = ownership::check_owner(entry, &found, cluster) {
         stays = Some(format!("{}, which keeps running", failure.what()));
     } else {

@@ -1,7 +1,8 @@
-//! The `hosts` provider: `disco` itself installs nodes over SSH on machines that exist already.
+//! The `hosts` provider: `disco` itself installs nodes over SSH on existing machines.
 //!
 //! The first listed host originates the cluster. After that, each further host that the cluster needs gets a token and joins. Each run
-//! looks at what is installed on the hosts. So an interrupted bootstrap continues, and a host that lost its disk is installed again.
+//! checks what is installed on the hosts. As a result, an interrupted bootstrap resumes where it stopped, and a host that lost its disk
+//! gets a new node.
 
 mod existing;
 mod host;
@@ -26,7 +27,7 @@ use proto::v1;
 use serde_json::{Value, json};
 use std::time::Duration;
 
-/// How long to wait for a leader after starting the nodes again. This is shorter than for a new node.
+/// How long to wait for a leader after restarting the nodes. This is shorter than the limit for a newly installed node.
 const COME_BACK_MAX: Duration = Duration::from_secs(20);
 
 /// Existing machines that client.js lists.
@@ -99,7 +100,7 @@ impl Site for Hosts {
     ) -> Result<Option<String>, Failure> {
         let inventory = Inventory::read(context)?;
         let Some(entry) = inventory.hosts.iter().find(|entry| ownership::is_at(entry, node)) else {
-            return Err(Failure::negative(format!("cannot get onto node {}", node.name)).because("client.js does not list its machine"));
+            return Err(Failure::negative(format!("cannot log in to node {}", node.name)).because("client.js does not list its machine"));
         };
         let machine = connect_to(entry, inventory.target(entry)?).await?;
         machine.renew_runner(digest, program).await.map(|()| None)
@@ -113,8 +114,8 @@ fn set_key_pair(project: &mut Project, private: &str) -> Result<(), Failure> {
     inventory.write(&project.context)
 }
 
-/// `cluster.start_instance()`: the hosts are already running, so this function only connects to the first host, to report a wrong address
-/// or key early.
+/// `cluster.start_instance()`: the hosts are already running, so this function just connects to the first host, in order to detect a wrong
+/// address or key early.
 async fn start_instance(project: &mut Project) -> Result<Value, Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     if project.client()?.is_none() {
@@ -132,8 +133,8 @@ fn first_of(inventory: &Inventory) -> Result<Entry, Failure> {
     inventory.listed().into_iter().next().ok_or_else(|| Failure::error("client.js lists no hosts"))
 }
 
-/// `cluster.ssh_install()`: installs a node on the first host, which originates the cluster. Does nothing if this
-/// folder has a certificate.
+/// `cluster.ssh_install()`: installs a node on the first host. That node originates the cluster. Does nothing if this folder already has a
+/// certificate.
 async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
     if project.client()?.is_some() {
         return Ok(());
@@ -146,7 +147,7 @@ async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
 async fn install_first(project: &mut Project) -> Result<(), Failure> {
     let first = first_of(&Inventory::read(&project.context)?)?;
     // This folder has no certificate. Either there is no cluster yet, or the certificate or the folder was lost. Look at the hosts to find
-    // out which is true.
+    // out which.
     if existing::readmit(project).await? {
         return Ok(());
     }
@@ -181,13 +182,13 @@ async fn revive(project: &mut Project) -> Result<(), Failure> {
     let listed: Vec<String> = inventory.listed().iter().map(Entry::node_address).collect();
     for entry in &inventory.hosts {
         let started = async {
-            // Skip this entry if an earlier iteration has found its node at another address and removed the entry.
+            // Skip this entry if an earlier iteration has removed it, after finding its node at another address.
             if !Inventory::read(&project.context)?.hosts.iter().any(|known| known.address == entry.address) {
                 return Ok(());
             }
             let visit = visit(entry.clone(), inventory.target(entry)?).await?;
-            // Skip hosts without a node of this folder's cluster. Without its identity a node can only join again, and that needs a cluster
-            // that answers.
+            // Skip hosts that have no node of this folder's cluster. A host that has lost its node's identity can only join as a new node,
+            // which is impossible while the cluster does not answer.
             if visit.found.cluster.is_none() || !entry.touched && visit.found.cluster != Some(cluster.to_string()) {
                 return Ok(());
             }

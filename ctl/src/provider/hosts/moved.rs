@@ -18,8 +18,8 @@ pub fn former_address(nodes: &[v1::Node], listed: &[Entry], visit: &Visit) -> Re
     Ok(Some(node.address.clone()))
 }
 
-/// Like `former_address`, for a cluster that does not answer. Returns the address in the node's own configuration, if client.js lists the
-/// host but not that address. `listed`: the addresses of all listed hosts.
+/// The fallback for `former_address` when the cluster does not answer. Returns the address in the node's own configuration, provided that
+/// client.js lists this host but does not list that address for any host. `listed`: the addresses of all listed hosts.
 pub fn unlisted_address(listed: &[String], visit: &Visit) -> Option<String> {
     visit.found.advertised.clone().filter(|address| visit.entry.listed && !listed.contains(address))
 }
@@ -30,15 +30,15 @@ pub async fn follow(project: &Project, visit: &Visit, from: &str, seeds: &[Strin
     let what = format!("cannot give the node on host {} its new address", entry.address);
     let text = machine.config().await.map_err(|e| e.failure(&what))?;
     let text = unit::moved(&text, &entry.node_address(), seeds).map_err(|e| Failure::error(&what).caused_by(&e))?;
-    // Write the new address before the node gets it, so that `disco destroy` finds the machine there.
+    // Update the inventory before changing the node, so that `disco destroy` finds the machine at its new address.
     let mut inventory = Inventory::read(&project.context)?;
     inventory.follow(entry.ordinal, from);
     inventory.write(&project.context)?;
     if visit.found.advertised == Some(entry.node_address()) {
-        // The node has the address already, and the leader accepts it after a few seconds. Another restart would only delay this.
+        // The node has the address already, and the leader will accept it within a few seconds. Another restart would only delay this.
         return machine.set_up(None).await.map_err(|e| e.failure(&what));
     }
     machine.set_up(Some(text)).await.map_err(|e| e.failure(&what))?;
-    project.progress.line(format!("host {}: its node was at {from} before, and has this address now", entry.address));
+    project.progress.line(format!("host {}: its node has moved here from {from}", entry.address));
     Ok(())
 }

@@ -17,13 +17,13 @@ use agent::model::node::{TaskUsers, UNREACHABLE};
 use proto::v1::{self, write_reply, write_request};
 use std::time::Instant;
 
-/// A token only has to last for one installation, because it is created right before that installation.
+/// The lifetime of a join token. Each token is created right before an installation, so it only has to last until that installation ends.
 const TOKEN_TTL_MS: u64 = 15 * 60_000;
 
 /// `cluster.scale(nodes)`: the first `nodes` listed hosts become nodes, and the nodes of all other hosts are removed.
 ///
 /// # Errors
-/// client.js lists fewer hosts, a node cannot be installed, or not enough nodes become ready.
+/// client.js lists fewer than `nodes` hosts, a node cannot be installed, or not enough nodes become ready.
 pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
     let listed = Inventory::read(&project.context)?.listed();
     if listed.len() < nodes as usize {
@@ -52,8 +52,7 @@ pub async fn scale(project: &mut Project, options: Option<&Options>, nodes: u32)
     Ok(reply)
 }
 
-/// Installs or repairs the node on each of these hosts. Connects to all hosts at once, and installs on all at once. If a host
-/// fails, the others are still completed.
+/// Installs or repairs the node on each of these hosts. The hosts are handled in parallel, and a failure on one does not stop the others.
 async fn ensure(project: &mut Project, wanted: &[Entry]) -> Result<(), Failure> {
     let (mut visits, mut former) = (Vec::new(), Vec::new());
     let listed = Inventory::read(&project.context)?.listed();
@@ -115,8 +114,8 @@ fn is_former(node: &v1::Node) -> bool {
     TaskUsers::parse(&node.task_users) == TaskUsers::Former
 }
 
-/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so only one node at a time is
-/// renewed.
+/// Reinstalls a working node with the system services of this release. This restarts the node's tasks, so callers renew only one node at a
+/// time.
 async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let target = Inventory::read(&project.context)?.target(entry)?;
     let install = begin(project, visit(entry.clone(), target).await?).await?;
@@ -125,7 +124,7 @@ async fn renew(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
     let is_renewed = |node: &v1::Node| ownership::is_at(entry, node) && node.state == "ready" && !is_former(node);
     while !watch.next(project.cluster_client()?).await.map_err(status_failure)?.nodes.iter().any(is_renewed) {
         if started.elapsed() > FIRST_NODE_MAX {
-            return Err(Failure::error(format!("the node on host {} is not ready again after the installation", entry.address))
+            return Err(Failure::error(format!("the node on host {} did not become ready after it was reinstalled", entry.address))
                 .hint("`disco status` shows its state; run `disco bootstrap` again for the other hosts"));
         }
     }
@@ -149,8 +148,8 @@ async fn begin(project: &mut Project, visit: Visit) -> Result<Install, Failure> 
     Ok(Install { entry, machine, joins, work })
 }
 
-/// Removes everything that prevents the installation of a new node on this host. Returns what is installed now, and the configuration with
-/// which the node must join. The configuration is `None` if the host's node is in the cluster already.
+/// Removes everything that prevents the installation of a new node on this host. Returns what is still installed, and the configuration
+/// with which the new node joins the cluster. The configuration is `None` if the host's node is in the cluster already.
 async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut found: Found) -> Result<(Found, Option<String>), Failure> {
     let (cluster, name) = cluster_of(project)?;
     ownership::check_owner(entry, &found, cluster)?;
@@ -159,16 +158,16 @@ async fn prepare(project: &mut Project, entry: &Entry, machine: &Machine, mut fo
         return Ok((found, None));
     }
     if found.configured {
-        // The node may be joining right now: the cluster may list it before its identity is on its disk. So stop it, then look at
-        // the disk and the cluster again.
+        // The node may be joining right now, and the cluster may list a joining node before the node has stored its identity. So stop the
+        // node, then check the disk and the cluster again.
         machine.halt().await.map_err(|e| e.failure(format!("cannot stop the node on host {}", entry.address)))?;
         found = look(machine).await?;
         if is_member(project, entry, &found).await? {
             return Ok((found, None));
         }
     }
-    // The host has no identity that the cluster accepts. So its former nodes never come back: remove them, and let
-    // the host join as a new node.
+    // The host has no identity that the cluster accepts, so the nodes listed at this address can never return. Remove them, and let the
+    // host join as a new node.
     for node in nodes_at(project, entry).await? {
         remove(project, &node).await?;
     }
@@ -219,7 +218,7 @@ async fn nodes_at(project: &mut Project, entry: &Entry) -> Result<Vec<v1::Node>,
     Ok(status(project).await?.nodes.into_iter().filter(|node| ownership::is_at(entry, node)).collect())
 }
 
-/// Whether the node that is installed on the host is in the cluster. If so, removes former nodes at the same address.
+/// Returns whether the node installed on the host belongs to the cluster. If it does, also removes any former nodes at the same address.
 ///
 /// # Errors
 /// The cluster does not answer.
@@ -242,8 +241,8 @@ async fn seeds(project: &mut Project) -> Result<Vec<String>, Failure> {
     Ok(seeds)
 }
 
-/// Creates a token for one node. The token allows all labels: they are in the machine's disco.toml, which only root can change, and the
-/// owner of the machine has given `disco` root access.
+/// Creates a token for one node. The token lets the node choose any labels. This is safe because the labels come from the machine's
+/// disco.toml, which only root can change, and the machine's owner has trusted `disco` with root access.
 async fn token(project: &mut Project) -> Result<String, Failure> {
     let what = "cannot create a join token";
     let op = write_request::Op::TokenCreate(v1::TokenCreate {
@@ -283,7 +282,7 @@ async fn dismiss(project: &mut Project, entry: &Entry) -> Result<(), Failure> {
         return Ok(());
     }
     let staying = status(project).await?.nodes;
-    // The cluster has removed the node already. So only report this failure: a machine that is gone for good must not
+    // The cluster has already removed the node, so if uninstalling fails, just print the error. A machine that is gone for good must not
     // make every later call of `scale` fail.
     if let Err(failure) = uninstall(project, entry, &staying).await {
         project.progress.line(format!("{}; files of the node may be left on it", failure.in_one_line()));

@@ -1,19 +1,19 @@
-//! Which machine has the cluster's public address, as the provider has told this leader.
+//! Remembers which machine has the cluster's public address, according to the provider's answers to this leader.
 
 use crate::model::instance::Attached;
 
-/// The leader asks again after this long, because a person may have moved the address by hand.
+/// The leader asks the provider again after this long, because an administrator may have moved the address by hand.
 const ASK_AGAIN_MS: u64 = 300_000;
-/// How long the provider may take to list the new addresses of machines.
+/// How long the provider may take to list the machines' new addresses after the public address has moved.
 const SETTLES_MS: u64 = 5_000;
 
 #[derive(Clone, Debug, Default)]
 pub struct Attachment {
     /// The provider's newest answer, and its time.
     known: Option<(Attached, u64)>,
-    /// When the provider first named the machine in `known`.
+    /// When the provider first gave the answer that is now in `known`.
     moved_at: Option<u64>,
-    /// Why the newest call failed. Such a call may still have moved the address.
+    /// Why the newest call failed. The call might have moved the address despite failing.
     failure: Option<String>,
 }
 
@@ -29,12 +29,12 @@ impl Attachment {
         self.failure = Some(why);
     }
 
-    /// Whether one of these machines had the address a short time ago.
+    /// Whether the provider has recently confirmed that one of these machines has the address.
     pub(super) fn is_among(&self, ids: &[String], now: u64) -> bool {
         self.failure.is_none() && self.known.as_ref().is_some_and(|(attached, at)| ids.contains(&attached.id) && at + ASK_AGAIN_MS > now)
     }
 
-    /// Whether the address may have moved within the last seconds. A move changes the public addresses of two machines.
+    /// Whether the address may have moved within the last few seconds. A move changes the public addresses of two machines.
     pub(super) fn is_recent(&self, now: u64) -> bool {
         self.moved_at.is_some_and(|at| at + SETTLES_MS > now)
     }

@@ -270,7 +270,7 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<String> {
         disk.step == DiskStep::Free || (disk.step.is_held() && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
     if one.is_named && needs_node {
         let why = Group::of(input, one.name).home().err()?;
-        let copy = format!("`disco volume restore {} --to NODE` goes on with the newest copy in another zone", one.name);
+        let copy = format!("`disco volume restore {} --to NODE` restores the newest copy in another zone", one.name);
         return Some(format!("has no node to go to: {why}; `disco scale {}` adds a machine, and {copy}", state.desired_nodes + 1));
     }
     let obstacle = input.observed.disks.obstacle(one.volume.number, disk.turn);

@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// Maximum wait between two tries to set the records of a name.
 const WAIT_MS_MAX: u64 = 120_000;
-/// How long records count as set. After that they are set again, in case something else has changed them.
+/// Records are set again after this long, in case something else has changed them.
 const REPEAT_MS: u64 = 3_600_000;
 
 #[derive(Clone, Debug, Default)]
@@ -25,7 +25,7 @@ type Made = (Option<DnsProvider>, u64, Option<String>);
 
 #[derive(Clone, Debug, Default)]
 struct OfName {
-    /// What was set last, and when.
+    /// The addresses that were last set for the name, and when they were set.
     addresses: Option<(Vec<IpAddr>, u64)>,
     tries: Tries,
     /// Why the last try failed.
@@ -33,8 +33,8 @@ struct OfName {
 }
 
 impl DnsRecords {
-    /// Called before each plan. Returns false if the configuration that sets the records has changed, for example because a function was
-    /// corrected. Then all records must be set again.
+    /// Called before each plan. Returns false if the DNS configuration has changed, for example because the user has corrected the function
+    /// in cluster.js that sets DNS records. Then all records must be set again.
     pub(super) fn watch(&mut self, state: &State) -> bool {
         let login = state.source_of(&SecretName::new(Project::FIRST, ROUTE53));
         let made = (state.settings.dns, state.script.applied, login);
@@ -45,7 +45,7 @@ impl DnsRecords {
         is_same
     }
 
-    /// Whether this leader has set exactly these addresses for the name, and not long ago.
+    /// Whether this leader has recently set exactly these addresses for the name.
     pub fn are(&self, name: &str, addresses: &[IpAddr], now: u64) -> bool {
         let set = self.by_name.get(name).and_then(|records| records.addresses.as_ref());
         set.is_some_and(|(set, at)| set == addresses && at + REPEAT_MS > now)
@@ -56,7 +56,7 @@ impl DnsRecords {
         self.by_name.contains_key(name)
     }
 
-    /// When the records of the name may be set.
+    /// The earliest time for the next attempt to set the name's records.
     pub fn due(&self, name: &str) -> u64 {
         self.by_name.get(name).map_or(0, |records| records.tries.not_before)
     }

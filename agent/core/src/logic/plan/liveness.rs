@@ -1,7 +1,8 @@
 //! Decides when a silent node is lost.
 //!
 //! If no message arrives, either the node is gone or the network is slow. The leader cannot distinguish the two, so a node counts as lost
-//! only after a silence of `lost_after_ms`. If the provider reports "stopped", that is better evidence and counts at once.
+//! only after a silence of `lost_after_ms`. If the provider reports that the machine has stopped, that is better evidence, so the node is
+//! marked as lost at once.
 
 use super::{Decision, PlanInput};
 use crate::model::{
@@ -33,8 +34,8 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
     if silent_ms > input.lost_after_ms {
         return match node.state {
-            // The node has not reported yet, so it may still be starting. `machines.rs` replaces its machine, or `joiners.rs` removes the
-            // node, if that takes too long.
+            // The node has not reported yet, so it may still be starting. If the start takes too long, `machines.rs` replaces the machine
+            // or `joiners.rs` removes the node.
             NodeState::Joining => (NodeState::Joining, String::new()),
             NodeState::Lost => (NodeState::Lost, node.reason.clone()),
             _ => (NodeState::Lost, format!("silent for {:.1} s", silent_ms as f64 / 1000.0)),
@@ -48,7 +49,7 @@ fn observed_state(input: &PlanInput, node: &NodeRecord) -> (NodeState, String) {
     }
 }
 
-/// Machines that should run, but whose nodes were silent for so long that their processes may hang.
+/// Machines that should be running, but whose nodes have been silent for so long that their processes may be hung.
 pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     let is_silent = |node: NodeId| {
         let silent_ms = input.now.mono.saturating_sub(input.observed.heard_at(node));
@@ -58,8 +59,8 @@ pub fn silent_machines(input: &PlanInput) -> Vec<String> {
     meant_to_run.filter(|instance| instance.node.is_some_and(is_silent)).filter_map(|instance| instance.id.clone()).collect()
 }
 
-/// The reason why the node is lost, if the provider reports that its machine does not run, and the node has sent no message since that
-/// report.
+/// If the provider reports that the node's machine is not running, and the node has sent no message since that report, returns the reason
+/// for marking the node as lost.
 fn machine_gone(input: &PlanInput, node: &NodeRecord) -> Option<&'static str> {
     let instance = input.state.instance_of(node.id).filter(|i| i.id.is_some())?;
     let found = input.observed.found(instance.operation)?;

@@ -72,14 +72,14 @@ pub struct PlanInput<'a> {
     pub me: NodeId,
     pub now: Now,
     pub clock: &'a ClusterClock,
-    /// This value and the next two: see `Timings`.
+    /// See `Timings` for this field and the next two.
     pub lost_after_ms: u64,
     pub swap_after_ms: u64,
     pub join_expires_ms: u64,
-    /// Commands that only the newer build can read may enter the log once no node has run an older build for this long.
+    /// How long all nodes must have run a newer build before the log may contain commands that older builds cannot read.
     pub older_programs_ms: u64,
     pub has_provider: bool,
-    /// Where certificates are ordered. `None`: nowhere.
+    /// The authority from which certificates are ordered, or `None` if the cluster orders none.
     pub authority: Option<&'a CertificateAuthority>,
     /// See `limits::ORDER_WAITS_MS`.
     pub order_waits_ms: [u64; 5],
@@ -95,7 +95,7 @@ pub enum Decision {
     Call(Call),
 }
 
-/// A call that takes time. At most one call with the same key is under way.
+/// A call that takes time. At most one call per key is under way at a time.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Call {
     Launch(OperationId),
@@ -112,7 +112,7 @@ pub enum Call {
         operation: OperationId,
         id: String,
     },
-    /// Moves the public address to the first of these machines, unless one of them has it.
+    /// Moves the public address to the first of these machines, unless one of them already has it.
     Attach {
         ids: Vec<String>,
         address: String,
@@ -131,14 +131,14 @@ pub enum Call {
     Test {
         node: NodeId,
     },
-    /// Deletes the data of a given-up volume, or a repository with copies.
+    /// Deletes a repository of copies, or the data of a volume that was removed or replaced.
     DeleteVolume {
         node: NodeId,
-        /// The full name; `None`: the number is that of a repository.
+        /// The full name of the volume. If it is `None`, `number` identifies a repository instead of a volume.
         name: Option<String>,
         number: u64,
     },
-    /// Copies a volume into the repository with this number, or fills a new volume from there.
+    /// Copies a volume into the repository with this number, or restores a new volume from that repository.
     CopyVolume {
         repository: u64,
         /// The volume's number.
@@ -180,12 +180,12 @@ impl Call {
     }
 }
 
-/// All decisions for now, in the order in which they must be carried out.
+/// Returns all decisions that are due now, in the order in which they must be carried out.
 pub fn decide(input: &PlanInput) -> Vec<Decision> {
     let mut decisions = Vec::new();
     liveness::decide(input, &mut decisions);
-    // Which machines may end depends on which nodes are alive. So if the state of a node changed, only record this now, and decide on
-    // machines in the next plan.
+    // The choice of machines to end depends on which nodes are alive. So if the state of a node has changed, just record the change, and
+    // leave decisions about machines to the next plan.
     let has_news = !decisions.is_empty();
     minimum::decide(input, &mut decisions);
     reach::decide(input, &mut decisions);
@@ -214,7 +214,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
 
 pub use liveness::silent_machines;
 
-/// Why the cluster is not as desired. `unplaced` is the result of `unplaced(input)`.
+/// Lists the ways in which the cluster differs from its desired state. `unplaced` is the result of `unplaced(input)`.
 pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
     let mut problems = Vec::new();
     for node in input.state.nodes.values().filter(|n| n.state == NodeState::Lost) {
@@ -265,12 +265,13 @@ impl PlanInput<'_> {
         self.clock.waited_ms(stamp_ms, self.now.mono)
     }
 
-    /// The time for counting the launches of the last hour: a clock that jumps must not lift the launch limit.
+    /// Returns the time to use when counting the launches of the last hour. It is capped, so that a jump of the clock cannot lift the
+    /// hourly launch limit.
     fn launches_counted_at(&self) -> u64 {
         self.clock.reading_for(HOUR_MS, self.now.mono)
     }
 
-    /// How long a node has been in its state, milliseconds.
+    /// How long a node has been in its current state, in milliseconds.
     fn in_state_ms(&self, node: &NodeRecord) -> u64 {
         self.waited_ms(node.since_ms)
     }

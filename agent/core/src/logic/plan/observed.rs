@@ -1,4 +1,4 @@
-//! The observations of this leader since its term began: when each node last sent a message, what the provider reported, and which calls
+//! What this leader has observed since its term began: when each node last sent a message, what the provider reported, and which calls
 //! are in progress.
 //!
 //! A new leader starts without this data on purpose, and makes its own observations.
@@ -19,19 +19,19 @@ use crate::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// A call without an answer for this long counts as lost.
+/// A call that gets no answer for this long is forgotten, so that it can be made again.
 const CALL_FORGOTTEN_AFTER_MS: u64 = 180_000;
 const BACKOFF_MAX_MS: u64 = 30_000;
-/// An instance that is missing from this many answers in a row, over this time, counts as unlisted. (EC2's describe answers lag
-/// behind its launches.)
+/// An instance is marked as unlisted once the provider has omitted it from this many consecutive answers, over a period of at least
+/// `UNLISTED_AFTER_MS`. One answer is not enough, because EC2 lists a new machine only after a delay.
 const UNLISTED_AFTER: u32 = 3;
 const UNLISTED_AFTER_MS: u64 = 10_000;
-/// Maximum wait between two checks of an order that has not ended, or of a name that does not lead to this cluster.
+/// Maximum wait between two checks of an unfinished certificate order, or of a public name that does not resolve to this cluster.
 const ORDER_WAIT_MS_MAX: u64 = 120_000;
-/// How often the leader checks which pushed images no service needs.
+/// How often the leader checks which pushed images are unused.
 const LOOK_AT_IMAGES_MS: u64 = 60_000;
-/// How long a leader tries to give its seat to another node after a request to remove the leader's node. This is longer than the client
-/// waits before it repeats the request.
+/// After a request to remove its own node, a leader keeps trying for this long to give its seat to another node. This is longer than the
+/// client's retry interval.
 const STEP_DOWN_FOR_MS: u64 = 10_000;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -46,14 +46,14 @@ pub enum CallKey {
     RemoveMember(MemberId),
     Test(NodeId),
     DeleteVolume(u64),
-    /// By the volume's number.
+    /// Keyed by the volume's number.
     CopyVolume(u64),
     /// By the volume's number and the disk's turn.
     Disk(u64, u64),
     Disks,
-    /// At most one step towards a certificate is under way.
+    /// Only one step of a certificate order is under way at a time.
     Certificate,
-    /// The DNS records of one name at a time.
+    /// DNS records are set for only one name at a time.
     Dns,
 }
 
@@ -75,24 +75,24 @@ pub struct Found {
     /// In bytes.
     pub memory: Option<u64>,
     pub zone: Option<String>,
-    /// The provider does not list the instance. That does not prove that it ended: providers forget machines for a while, and with
-    /// another account's credentials no machine is visible.
+    /// The provider does not list the instance. That does not prove that the instance has ended: providers sometimes omit machines
+    /// temporarily, and with another account's credentials no machine is visible.
     pub unlisted: bool,
     absent: u32,
     absent_since: u64,
 }
 
-/// An instance that the state knows, to be compared with the provider's answer.
+/// An instance that is recorded in the state, to be compared with the provider's answer.
 #[derive(Clone, Debug)]
 pub struct Known {
     pub operation: OperationId,
     pub id: Option<String>,
-    /// If the provider's answer omits this instance, that proves nothing, because its node has sent messages or its launch was not answered
-    /// yet.
+    /// True if the instance's node has sent messages recently, or if the provider has not answered the launch call yet. In either case, the
+    /// instance's absence from the provider's answer proves nothing.
     pub expected: bool,
 }
 
-/// Launches that the provider refused since its last successful one.
+/// The launches that the provider has refused since the last successful launch.
 #[derive(Clone, Debug, Default)]
 struct Refusals {
     count: u32,
@@ -122,25 +122,26 @@ pub struct Observed {
     removed_members: BTreeSet<MemberId>,
     described_at: Option<u64>,
     pub attachment: Attachment,
-    /// For each service with a rollout: the new version, and since when this leader has seen the rollout with no image being fetched.
+    /// For each service with a rollout: the new version, and the time from which this leader measures the rollout. That time is reset while
+    /// an image is being fetched.
     rolling: BTreeMap<String, (u64, u64)>,
-    /// Instances that the provider bills, but that had no live record in the state.
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked.
     strays: Vec<(OperationId, String)>,
-    /// Such instances in the provider's newest answer, including those that are already being ended.
+    /// Like `strays`, but an instance stays in this list after the call to terminate it has begun.
     unaccounted: Vec<OperationId>,
     pub launches: Launches,
     refusals: Refusals,
     claims: BTreeMap<NodeId, Claim>,
     round_trips: BTreeMap<NodeId, u32>,
     task_users: BTreeMap<NodeId, TaskUsers>,
-    /// The voters as this leader sees them, and since when the set is unchanged.
+    /// The voters as this leader sees them, and when the set last changed.
     voters: Vec<MemberId>,
     voters_since: u64,
     step_down_asked_at: Option<u64>,
     /// Pushed images that no service needs: when each was pushed, and since when this leader has seen it unused.
     unused_images: BTreeMap<String, (u64, u64)>,
     images_looked_at: Option<u64>,
-    /// Names whose certificates must wait for their next step.
+    /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, Tries>,
     pub dns: DnsRecords,
     pub disks: DiskCalls,
@@ -182,7 +183,7 @@ impl Observed {
         self.reach.tested(node, address, obstacle, self.heard_at(node), now);
     }
 
-    /// Records whether the node reaches this leader at the leader's own address, and not only at another one.
+    /// Records whether the node can connect to this leader at the address that the leader advertises.
     pub fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.reach.way_back(node, has_way_back, now);
     }
@@ -191,7 +192,7 @@ impl Observed {
         &self.reach
     }
 
-    /// Records how long the node waits for answers to its reports, as the node itself reports it.
+    /// Records the round-trip time of the node's reports, as measured by the node itself.
     pub fn record_round_trip(&mut self, node: NodeId, round_trip_ms: u32) {
         self.round_trips.insert(node, round_trip_ms);
     }
@@ -200,7 +201,7 @@ impl Observed {
         self.round_trips.get(&node).copied()
     }
 
-    /// Records which Unix users the node's tasks run as, as the node itself reports it.
+    /// Records which Unix users run the node's tasks, according to the node itself.
     pub fn runs_tasks_as(&mut self, node: NodeId, users: TaskUsers) {
         self.task_users.insert(node, users);
     }
@@ -216,7 +217,7 @@ impl Observed {
         }
     }
 
-    /// Since when the set of voters is unchanged; `None` before the first plan.
+    /// When the set of voters last changed; `None` before the first plan.
     pub fn voters_since(&self) -> Option<u64> {
         (!self.voters.is_empty()).then_some(self.voters_since)
     }
@@ -233,18 +234,18 @@ impl Observed {
         self.kinds.filter(|(_, since)| since + ms <= now).map(|(kinds, _)| kinds)
     }
 
-    /// When the newest kind that every node understands last changed.
+    /// When the value passed to `watch_kinds` last changed.
     pub fn kinds_since(&self) -> Option<u64> {
         self.kinds.map(|(_, since)| since)
     }
 
-    /// Records that a person asked at `now` to remove the leader's node.
+    /// Records that an administrator asked at `now` to remove the leader's node.
     pub fn ask_to_step_down(&mut self, now: u64) {
         self.step_down_asked_at = Some(now);
     }
 
-    /// Whether the leader must give its seat to another node that can take it. The client repeats its request for as long as it wants this,
-    /// so the result becomes false soon after the client gives up.
+    /// Whether the leader must give its seat to another node that can take it. A waiting client keeps repeating its request to remove the
+    /// leader's node, so the result becomes false soon after the client stops waiting.
     pub fn was_asked_to_step_down(&self, now: u64) -> bool {
         self.step_down_asked_at.is_some_and(|since| since + STEP_DOWN_FOR_MS > now)
     }
@@ -291,8 +292,8 @@ impl Observed {
         self.tries.remove(&key);
     }
 
-    /// The provider refused a launch that began at `began`: the next one waits 1 s, then 2 s, 4 s … 5 min. Launches that were under way
-    /// at the same time count as one.
+    /// Records that the provider refused a launch that began at `began`. The next launch waits 1 s, then 2 s, 4 s … 5 min. Refusals of
+    /// launches that were under way at the same time count as a single refusal.
     pub fn launch_refused(&mut self, why: String, began: u64, now: u64) {
         if self.refusals.count > 0 && began < self.refusals.last_at {
             return;
@@ -306,7 +307,7 @@ impl Observed {
         self.refusals = Refusals::default();
     }
 
-    /// The provider's reason for refusing the last launch, if it refused it.
+    /// If the provider refused the last launch, returns its reason.
     pub fn refusal(&self) -> Option<&str> {
         (self.refusals.count > 0).then_some(self.refusals.why.as_str())
     }
@@ -328,7 +329,7 @@ impl Observed {
         self.found.entry(operation).or_default()
     }
 
-    /// The provider answered a describe call that began at `began`.
+    /// Records the provider's list of machines. `began` is the time at which the list was requested.
     pub fn described(&mut self, seen: &[InstanceSeen], known: &[Known], began: u64) {
         self.described_at = Some(began);
         let is_known = |seen: &InstanceSeen| known.iter().any(|k| seen.operation == Some(k.operation));
@@ -361,13 +362,13 @@ impl Observed {
         self.found.retain(|operation, _| known.iter().any(|k| k.operation == *operation));
     }
 
-    /// Instances that the provider bills, but that had no live record in the state. The plan decides which of them belong to this cluster
-    /// and must end.
+    /// Instances that are being billed, but had no live record in the state when the provider was last asked. The plan decides which of
+    /// them belong to this cluster and must end.
     pub fn strays(&self) -> &[(OperationId, String)] {
         &self.strays
     }
 
-    /// Machines that the provider bills, but that had no live record when it was last asked.
+    /// Machines that are being billed, but had no live record when the provider was last asked.
     pub fn unaccounted(&self) -> &[OperationId] {
         &self.unaccounted
     }
@@ -408,7 +409,7 @@ impl Observed {
         }
         self.orders.retain(|_, tries| tries.not_before + ORDER_WAIT_MS_MAX > now);
         if !self.dns.watch(state) {
-            // The result of a call to the old provider must not count.
+            // Ignore the result of any call that was made with the old DNS configuration.
             self.end_key(CallKey::Dns);
         }
         self.watch_rollouts(state, now);
@@ -427,7 +428,7 @@ impl Observed {
         }
     }
 
-    /// Since when this leader has seen that no service needs this pushed image.
+    /// When this leader first noticed that this pushed image is unused.
     pub fn image_unused_since(&self, name: &str) -> Option<u64> {
         self.unused_images.get(name).map(|(_, since)| *since)
     }
@@ -439,7 +440,8 @@ impl Observed {
         for name in state.services.keys() {
             if let Some(version) = rolls(name) {
                 let since = self.rolling.entry(name.clone()).or_insert((version, now));
-                // The deadline of an update does not include the time to fetch images, because fetching a large image may take longer.
+                // The deadline of an update does not include the time to fetch images, because a large image could use up all of the time
+                // by itself.
                 if state.tasks_of(name).any(|task| task.wanted && task.seen.fetched.is_some()) {
                     *since = (version, now);
                 }
@@ -452,17 +454,18 @@ impl Observed {
         self.rolling.get(service).filter(|(rolls, _)| *rolls == version).map(|(_, since)| *since)
     }
 
-    /// When the next step towards a name's certificate may be made.
+    /// The earliest time for the next step of this name's certificate order.
     pub fn order_due(&self, name: &str) -> u64 {
         self.orders.get(name).map_or(0, |tries| tries.not_before)
     }
 
-    /// How many steps for this name in a row brought nothing new.
+    /// How many consecutive steps of this name's certificate order made no progress.
     pub fn order_tries(&self, name: &str) -> u32 {
         self.orders.get(name).map_or(0, |tries| tries.failed)
     }
 
-    /// The last step brought nothing new. The next one waits for `wait_ms`, or else 1 s, then 2 s, 4 s … 2 min.
+    /// Records that a step of the certificate order made no progress. The next step waits for `wait_ms`, or by default 1 s, then 2 s, 4 s …
+    /// 2 min.
     pub fn order_waits(&mut self, name: &str, wait_ms: Option<u64>, now: u64) {
         let tries = self.orders.entry(name.to_owned()).or_default();
         let own_ms = tries.fail(ORDER_WAIT_MS_MAX);

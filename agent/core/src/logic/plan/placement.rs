@@ -28,16 +28,16 @@ pub struct FreeCapacity<'a> {
 #[derive(Clone)]
 struct Slot<'a> {
     node: &'a NodeRecord,
-    /// Negative if the tasks of this node may use more than it has.
+    /// Negative if the memory limits of the node's tasks add up to more than the node has.
     memory_free: i128,
     cpus_free_milli: i128,
     /// Fixed ports in use; the flag is true for UDP.
     ports: Vec<(u16, bool)>,
     tasks: usize,
-    /// The volumes that tasks on this node still use, each with the service.
+    /// The volumes that tasks on this node still use, as pairs of service name and volume name.
     volumes: Vec<(&'a str, &'a str)>,
-    /// Tasks of a removed service have not ended on the node. The state no longer contains their spec, so it is not known which resources
-    /// they use.
+    /// True if tasks of a removed service still run on the node. The state no longer contains their spec, so it is not known which
+    /// resources they use.
     is_unclear: bool,
     /// Size of the orders that the node gets for its tasks, in bytes.
     orders_bytes: usize,
@@ -85,7 +85,7 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// Reserves room for one task of the service, on the node `among` if it is given.
+    /// Reserves room for one task of the service, on any suitable node. If `among` is set, only that node is considered.
     ///
     /// # Errors
     /// Why no node is suitable, as one sentence.
@@ -106,7 +106,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(node)
     }
 
-    /// Reserves room for one task of the service on this node, wherever its volumes are now.
+    /// Reserves room on this node for one task of the service, regardless of where the service's volumes are now.
     ///
     /// # Errors
     /// Why the node is not suitable.
@@ -116,7 +116,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(())
     }
 
-    /// Counts a task as ended, to find out what could be placed then.
+    /// Frees the resources of a task as if it had ended, so that the caller can test what would fit afterwards.
     pub fn without(&mut self, task: &'a TaskRecord) {
         let Some(slot) = self.slots.get_mut(&task.node).filter(|_| !task.seen.state.ended()) else { return };
         let state: &'a State = self.state;
@@ -127,11 +127,11 @@ impl<'a> FreeCapacity<'a> {
         }
     }
 
-    /// The capacity that will be free when the tasks that are ending now have ended.
+    /// The capacity that will be free once all stopping tasks have ended.
     pub fn after_ends(&self) -> FreeCapacity<'a> {
         let mut room = self.clone();
         self.state.tasks.values().filter(|task| !task.wanted).for_each(|task| room.without(task));
-        // The tasks of removed services have ended then, too.
+        // By that time, the tasks of removed services will have ended, too.
         room.slots.values_mut().for_each(|slot| slot.is_unclear = false);
         room
     }
@@ -139,7 +139,7 @@ impl<'a> FreeCapacity<'a> {
     /// The node on which a service must run because its volumes are there; `None`: any node.
     ///
     /// # Errors
-    /// The volumes are on different nodes, or their node takes no tasks.
+    /// The volumes are on different nodes, or their node does not accept tasks.
     pub fn node_of_volumes(&self, spec: &ServiceSpec) -> Result<Option<NodeId>, String> {
         let mut found = spec.data().filter_map(|name| Some((name, *self.volumes.get(name)?)));
         let Some((first, node)) = found.next() else { return Ok(None) };
@@ -153,7 +153,7 @@ impl<'a> FreeCapacity<'a> {
         Ok(Some(node))
     }
 
-    /// Explains that the service is tied to this node by a volume.
+    /// Returns a text that names the volume that ties the service to this node.
     fn bound(&self, spec: &ServiceSpec, node: NodeId) -> String {
         let volume = spec.data().find(|name| self.volumes.get(name) == Some(&node)).unwrap_or_default();
         format!("its volume {volume} is on {}", self.slots[&node].node.name)
@@ -197,7 +197,7 @@ impl<'a> FreeCapacity<'a> {
         fit.retain(|s| s.orders_bytes + spec.weight() <= ORDERS_BYTES_MAX);
         if fit.is_empty() {
             return Err(format!(
-                "on each node, the commands and environments of all tasks would have more than {}",
+                "on each node, the commands and environments of all tasks would together exceed {}",
                 size(ORDERS_BYTES_MAX as u64)
             ));
         }
@@ -256,7 +256,7 @@ impl<'a> Slot<'a> {
     }
 }
 
-/// Removes one equal item for each of `which`.
+/// For each item of `which`, removes one equal item from `all`.
 fn remove_each<T: PartialEq>(all: &mut Vec<T>, which: impl Iterator<Item = T>) {
     for one in which {
         if let Some(at) = all.iter().position(|known| *known == one) {

@@ -1,7 +1,8 @@
-//! Remembers to which nodes the leader could connect, and which of them reach the leader at its address.
+//! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
-//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node has sent a message shortly before.
-//! The node counts as unreachable only after a second failure.
+//! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
+//! Usually a node is considered unreachable only after the second failure that counts. The exception is the leader's very first attempt at
+//! an address: it directly follows a message from the node, so one failure is enough.
 
 use crate::{
     logic::state::State,
@@ -9,21 +10,21 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How long after a successful attempt to connect the leader makes the next one.
+/// How long the leader waits before it tests a node again after a successful connection attempt.
 const TEST_AGAIN_MS: u64 = 60_000;
-/// How long after a failed attempt to connect the leader makes the next one.
+/// How long the leader waits before it tests a node again after a failed connection attempt.
 const RETRY_MS: u64 = 2_000;
 /// A node that has sent a message within this time counts as alive. Every node sends a report each second if it hears nothing from the
 /// leader.
 pub(super) const ALIVE_WITHIN_MS: u64 = 2_500;
-/// A node that has not reached the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
+/// A node that has failed to reach the leader's address for this long counts as unreachable. Nodes try that address again every 10 s.
 const NO_WAY_BACK_MS: u64 = 15_000;
 
-/// To which nodes this leader can connect, and which of them can connect to the leader.
+/// Which nodes this leader can connect to, and which of them can connect back.
 #[derive(Clone, Debug, Default)]
 pub struct Reach {
     known: BTreeMap<NodeId, Known>,
-    /// The nodes that do not reach the leader at its address, and since when.
+    /// The nodes that cannot reach the leader at its address, and since when.
     no_way_back: BTreeMap<NodeId, u64>,
 }
 
@@ -32,12 +33,12 @@ struct Known {
     /// The tested address.
     address: String,
     tested_at: u64,
-    /// An attempt succeeded, and at most one failure has counted since then.
+    /// True if an attempt succeeded, and at most one failure has been recorded since then.
     is_reached: bool,
-    /// The time of the first failure that has counted since the last success.
+    /// The time of the first failure that was recorded after the last success.
     failed_since: Option<u64>,
     obstacle: Option<Obstacle>,
-    /// Another call has failed since the last attempt.
+    /// True if some other call to the node has failed since the last attempt to connect.
     is_doubted: bool,
 }
 
@@ -46,8 +47,9 @@ impl Reach {
     pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, heard_at: u64, now: u64) {
         let new =
             || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
+        let is_first = self.known.get(&node).is_none_or(|known| known.address != address);
         let known = self.known.entry(node).or_insert_with(new);
-        if known.address != address {
+        if is_first {
             *known = new();
         }
         (known.tested_at, known.is_doubted) = (now, false);
@@ -56,14 +58,15 @@ impl Reach {
             // The node may have stopped.
             Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
             Some(obstacle) => {
-                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() {
+                let has_failed_before = known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some();
+                if has_failed_before || is_first {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
         }
     }
 
-    /// A call to the node has failed, so the next attempt must not wait for a minute.
+    /// Records that a call to the node has failed, so that the node is tested again after `RETRY_MS` instead of a minute.
     pub fn doubt(&mut self, node: NodeId) {
         if let Some(known) = self.known.get_mut(&node) {
             known.is_doubted = true;
@@ -83,12 +86,13 @@ impl Reach {
         self.known.get(&node).is_some_and(|known| known.is_reached) && !self.no_way_back.contains_key(&node)
     }
 
-    /// Since when the node has not reached the leader's address, if that is so for long enough to be sure.
+    /// Returns the time since which the node has failed to reach the leader's address. Returns `None` until the failure has lasted for
+    /// `NO_WAY_BACK_MS`.
     pub(super) fn no_way_back(&self, node: NodeId, now: u64) -> Option<u64> {
         self.no_way_back.get(&node).copied().filter(|since| since + NO_WAY_BACK_MS <= now)
     }
 
-    /// Why the leader cannot connect to the node, and since when; `None` if it can, or if that is unknown.
+    /// Why the leader cannot connect to the node, and since when; `None` if no such failure is known.
     pub fn obstacle(&self, node: &NodeRecord) -> Option<(Obstacle, u64)> {
         let known = self.known.get(&node.id).filter(|known| known.address == node.address)?;
         Some((known.obstacle?, known.failed_since?))
@@ -133,10 +137,17 @@ mod tests {
     }
 
     #[test]
+    fn a_node_that_was_never_reached_counts_as_unreachable_after_one_failure() {
+        let mut reach = Reach::default();
+        failures(&mut reach, &[(10_000, 9_990)]);
+        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
+    }
+
+    #[test]
     fn a_node_that_has_stopped_does_not_count_as_unreachable() {
         let mut reach = Reach::default();
         reach.tested(NODE, "a:1".into(), None, 0, 0);
         failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
-        assert!(reach.is_reached(NODE), "the node has just come back");
+        assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");
     }
 }

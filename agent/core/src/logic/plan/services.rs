@@ -2,10 +2,12 @@
 //!
 //! Nothing is stored between two plans. Each plan derives everything from the records: which tasks stay, which must be replaced, how many
 //! may be replaced now, and whether the new version works. So a new leader continues where the last one stopped.
-//! - A task *stays* if it has the version that should run, on a node that may keep it.
-//! - A task *leaves* if its version is replaced or it must leave its node. It counts as a copy until its replacement is up.
-//! - A task is *up* as `TaskRecord::is_up` says: it needs no replacement.
-//! - A task with a volume can run only where the volume is. So it stays on a drained node, and waits for a lost one.
+//! - A task *stays* if it has the desired version and is allowed to remain on its node.
+//! - A task *leaves* if its version is being replaced or it must move off its node. It still counts as one of the service's copies until
+//!   its replacement is up.
+//! - A task is *up* if `TaskRecord::is_up` returns true, which means that it needs no replacement.
+//! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
+//!   to return.
 
 use super::{Decision, PlanInput, placement::FreeCapacity, schedules, single};
 use crate::{
@@ -21,11 +23,11 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// Tasks move away from a node that is lost for longer than this. If the node returns earlier, it keeps its tasks.
+/// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
 
-/// An update stops if a new task has ended this often without ever being up. With the default `backoff`, that takes 8 s: a program that
-/// ends while its database is not ready gets some time, and a broken program is noticed soon.
+/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. This gives
+/// some time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
 const TRIES: u32 = 5;
 
 /// Why copies are missing, by service.
@@ -42,7 +44,7 @@ pub fn unplaced(input: &PlanInput) -> Unplaced {
 
 /// The services that do not run as declared.
 pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
-    // `disco run` itself reports the problems of its service.
+    // Skip the services that `disco run` creates, because that command reports their problems itself.
     for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
         let name = &service.name;
         let mut add = |what: &str, text: String| problems.push(Problem::new(format!("service {name} {what}"), text));
@@ -69,8 +71,8 @@ pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Ve
         if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
             add("data", format!("service {name} waits: {why}"));
         }
-        // The supervisor clears the error when a task runs. So an error of a running task is newer: part of its output was lost, or the
-        // image of the next version cannot be fetched.
+        // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
+        // start: part of its output was lost, or the image of the next version cannot be fetched.
         if let Some(task) = wanted().find(|t| t.seen.state == TaskState::Running && !t.seen.error.is_empty()) {
             add("output", format!("task {name}.{}: {}", task.number.0, task.seen.error));
         }
@@ -106,7 +108,7 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
         let waits = input.state.waits_for_others(service);
         look.unplaced.extend(waits.clone());
         match (input.state.missing_secret(&service.name, &service.specs[&look.target]), service.spec().replicas) {
-            // New tasks could not start, so the running ones stay.
+            // New tasks would be unable to start, so keep the running ones.
             (Some(why), _) => look.unplaced.push(why),
             // The update waits, and there is no older version that could run meanwhile.
             (None, _) if waits.is_some() && look.target == service.version => {}
@@ -122,13 +124,13 @@ fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
     unplaced
 }
 
-/// Forgets unwanted tasks that have ended, and gives up the tasks of lost nodes.
+/// Forgets unwanted tasks that have ended, and marks the tasks of lost nodes as unwanted, so that they are replaced.
 fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
-    // Keep the tasks of `disco run`. Otherwise their service would have no task, and the plan would start a new one.
+    // Keep the tasks that `disco run` started. Otherwise their service would have no task, and the plan would start a new task.
     let stays = |task: &&TaskRecord| single_of(&task.service).is_some() && input.state.services.contains_key(&task.service);
     for task in input.state.tasks.values().filter(|task| !stays(task)) {
         let command = match input.state.nodes.get(&task.node) {
-            // A finished task does not run again, although its node is gone.
+            // A finished task does not run again, even if its node is gone.
             None if task.wanted && is_over(input.state, task) => continue,
             None => Command::TaskForget(task.number),
             Some(_) if !task.wanted && task.seen.state.ended() => Command::TaskForget(task.number),
@@ -142,7 +144,7 @@ fn forget_old_tasks(input: &PlanInput, decisions: &mut Vec<Decision>) {
 }
 
 impl PlanInput<'_> {
-    /// Whether the node is lost for so long that its tasks move.
+    /// Whether the node has been lost for so long that its tasks must move.
     fn is_given_up(&self, node: &NodeRecord) -> bool {
         node.state == NodeState::Lost && self.in_state_ms(node) >= TASKS_MOVE_AFTER_MS
     }
@@ -151,7 +153,7 @@ impl PlanInput<'_> {
 struct ServicePlan<'a> {
     input: &'a PlanInput<'a>,
     service: &'a ServiceRecord,
-    /// The version in which missing copies are started.
+    /// The version to use when starting missing copies.
     target: u64,
     stays: Vec<&'a TaskRecord>,
     leaves: Vec<&'a TaskRecord>,
@@ -162,8 +164,8 @@ struct ServicePlan<'a> {
 }
 
 /// Whether the task has finished, and its service has a fixed number of copies (not one on every node). Such a task no longer needs its
-/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task has
-/// finished, too.
+/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task also counts
+/// as finished.
 fn is_over(state: &State, task: &TaskRecord) -> bool {
     let Some(service) = state.services.get(&task.service) else { return false };
     let never = || service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some();
@@ -171,7 +173,7 @@ fn is_over(state: &State, task: &TaskRecord) -> bool {
     ended && matches!(service.spec().replicas, Replicas::Count(_))
 }
 
-/// Why the task can run only on its node: it has a volume there. `None`: it can run elsewhere.
+/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task can run elsewhere.
 fn bound(state: &State, task: &TaskRecord) -> Option<String> {
     let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
     let volume = spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))?;
@@ -184,7 +186,7 @@ fn trouble(task: &TaskRecord) -> Option<&str> {
     error.or(task.seen.unhealthy.as_deref())
 }
 
-/// Whether the task was up once, has been restarted, and is not up now.
+/// Whether the task was up at some point, has been restarted, and is not up now.
 fn keeps_ending(task: &TaskRecord) -> bool {
     task.started && !task.is_up() && task.seen.restarts > 0
 }
@@ -197,8 +199,8 @@ fn has_failed(task: &TaskRecord) -> bool {
 impl<'a> ServicePlan<'a> {
     fn new(input: &'a PlanInput<'a>, service: &'a ServiceRecord, room: &FreeCapacity<'a>) -> ServicePlan<'a> {
         let state = input.state;
-        // An update that waits for another service is like one that has stopped: the copies from before it stay, and lost ones are
-        // replaced.
+        // An update that waits for another service is treated like a stopped update: the copies of the old version keep running, and lost
+        // copies are replaced with copies of the old version.
         let stopped = matches!(service.roll, Rollout::Stopped(_)) || state.waits_for_others(service).is_some();
         let tasks: Vec<&TaskRecord> = state.tasks_of(&service.name).filter(|t| t.wanted).collect();
         let older = tasks.iter().map(|t| t.version).filter(|v| *v != service.version).max();
@@ -208,7 +210,7 @@ impl<'a> ServicePlan<'a> {
             (service.spec().update.start_first && service.spec().may_start_first(), state.desired(service) as usize);
         let mut look =
             ServicePlan { input, service, target, stays: vec![], leaves: vec![], commands: vec![], unplaced: vec![], desired, start_first };
-        // The free capacity that is left when the tasks that must move have their new places.
+        // The capacity that remains after reserving room for the tasks that must move.
         let mut moved = None;
         for task in tasks {
             let (over, bound) = (is_over(state, task), bound(state, task));
@@ -220,7 +222,7 @@ impl<'a> ServicePlan<'a> {
             let must_move = emptied && bound.is_none();
             look.unplaced.extend(bound.filter(|_| emptied));
             let failed_update = stopped && target != service.version && task.version == service.version && has_failed(task);
-            // Stop the task now. Because it does not run, its replacement does not have to start first.
+            // Stop the task now. It is not up, so its replacement does not have to start first.
             if failed_update || (must_move && !task.is_up() && look.fits(moved.get_or_insert_with(|| room.clone()))) {
                 look.stop(task);
             } else if must_move || (!stopped && task.version != service.version) {
@@ -236,7 +238,7 @@ impl<'a> ServicePlan<'a> {
         self.commands.push(Command::TaskStop(task.number));
     }
 
-    /// The spec of missing copies.
+    /// Returns the spec with which missing copies are started.
     fn spec(&self) -> &'a ServiceSpec {
         &self.service.specs[&self.target]
     }
@@ -259,13 +261,13 @@ impl<'a> ServicePlan<'a> {
         room.place(&self.service.name, self.target, self.spec(), None).is_ok()
     }
 
-    /// Whether a new copy will fit beside the old copies once the tasks that are ending have ended. If so, no old copy needs to stop first.
+    /// Whether a new copy will fit beside the old copies once all stopping tasks have ended. If so, no old copy needs to stop first.
     fn fits_soon(&self, room: &FreeCapacity<'a>, among: Option<NodeId>) -> bool {
         self.start_first && room.after_ends().place(&self.service.name, self.target, self.spec(), among).is_ok()
     }
 
-    /// Stops old tasks whose successors have no room beside them. Never stops a task that is up if its successor would have no room even
-    /// after the stop.
+    /// Stops old tasks if there is no room to run their successors alongside them. A task that is up is stopped only if the stop frees
+    /// enough room for its successor.
     ///
     /// `slots`: how many tasks may be replaced now. `idle`: whether one more task may be replaced, provided that it is not up.
     fn make_room(&mut self, tasks: &[&'a TaskRecord], slots: usize, idle: bool, room: &FreeCapacity<'a>) {
@@ -278,7 +280,8 @@ impl<'a> ServicePlan<'a> {
             let mut then = room.clone();
             then.without(task);
             match then.place(&self.service.name, self.target, self.spec(), among) {
-                // Nothing is lost: this version does not run, and another one is wanted.
+                // There is no room for the successor, but stopping the task does no harm: the task is not up, and its version is being
+                // replaced.
                 Err(_) if !task.is_up() && task.version != self.target => {
                     self.stop(task);
                     stopped += 1;
@@ -293,14 +296,14 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Notes why a task is not replaced now.
+    /// Records why a task is not being replaced now.
     fn stays(&mut self, task: &TaskRecord, why: &str) {
         let node = self.input.state.nodes.get(&task.node).filter(|node| node.state == NodeState::Draining);
         match node {
             Some(node) => self
                 .unplaced
                 .push(format!("node {} is draining, but task {}.{} has no other place: {why}", node.name, task.service, task.number.0)),
-            // The reasons of the other tasks are similar.
+            // Record only the first reason, because the reasons for the other tasks are similar.
             None if self.unplaced.is_empty() => self.unplaced.push(why.to_owned()),
             None => {}
         }
@@ -310,14 +313,14 @@ impl<'a> ServicePlan<'a> {
         self.service.spec().update.parallel.max(1) as usize
     }
 
-    /// Plans a service with a number of copies, which may run on any node with room.
+    /// Plans a service with a fixed number of copies, which may run on any node with room.
     fn plan_count(&mut self, room: &mut FreeCapacity<'a>) {
         let (up, stays) = (self.stays.iter().filter(|t| t.is_up()).count(), self.stays.len());
-        // Without an update, tasks only move to other nodes. Then a task that ends again and again on another node must not prevent tasks
-        // from leaving a drained node.
+        // If no update is in progress, tasks are replaced only to move them off a node. A task that keeps crashing on another node must not
+        // block these moves, so it is not counted as a copy that is still starting (`coming`).
         let ending = self.stays.iter().filter(|t| self.service.roll != Rollout::InProgress && keeps_ending(t)).count();
         let mut coming = stays - up - ending;
-        // Place copies that have no task yet at once, without a limit.
+        // Place all missing copies immediately, regardless of the limit on parallel replacements.
         let missing = self.desired.saturating_sub(stays + self.leaves.len());
         let mut placed = true;
         for _ in 0..missing {
@@ -328,15 +331,15 @@ impl<'a> ServicePlan<'a> {
             coming += 1;
         }
         if !placed {
-            // A missing copy that only waits for the end of an old task is on its way. Otherwise, the plan would stop the next old task too
-            // early.
+            // If a missing copy is merely waiting for an old task to end, count that copy as `coming`. Otherwise, the plan would stop the
+            // next old task too early.
             coming += self.input.state.tasks_of(&self.service.name).filter(|task| !task.wanted && !task.seen.state.ended()).count();
         }
         if stays > self.desired {
             self.drop_surplus();
         }
-        // Replace tasks that do not run first, then the newest tasks. A task on the node that has the service's volumes is replaced last,
-        // because it must keep running until that node has the new image.
+        // First replace the tasks that are not up, then the newest tasks. A task on the node that has the service's volumes is replaced
+        // last, because it must keep running until that node has the new image.
         let state = self.input.state;
         self.leaves.sort_by_key(|t| (t.is_up(), state.next_image(t).is_some(), u64::MAX - t.number.0));
         let leaves = self.leaves.clone();
@@ -359,20 +362,20 @@ impl<'a> ServicePlan<'a> {
                 new += usize::from(placed);
             }
         }
-        // The tasks that this plan stops make room, too. The next plan sees how much.
+        // The tasks that this plan stops make room, too. The next plan will see how much room they free.
         if !self.start_first || (!placed && spare == 0 && !self.fits_soon(room, None)) {
             self.make_room(remaining, slots - new, !placed && slots == new, room);
         }
     }
 
-    /// Whether the service would be down until its node has fetched the image of the new version. A task that does not run fetches nothing,
-    /// and its service is down already.
+    /// Whether the service would be down until its node has fetched the image of the new version. Returns false if the task is not running,
+    /// because then the node does not fetch the image in advance, and the service is down already.
     fn lacks_next_image(&self, task: &TaskRecord) -> bool {
         let next = self.input.state.next_image(task).filter(|_| task.seen.state == TaskState::Running);
         next.is_some_and(|next| task.seen.ready_for != Some(next.version))
     }
 
-    /// There are too many copies: stop those that do not run first, then the newest on the nodes with the most copies.
+    /// Stops surplus copies. Copies that are not up are stopped first, then the newest copies on the nodes with the most copies.
     fn drop_surplus(&mut self) {
         let mut left = self.stays.clone();
         while left.len() > self.desired {
@@ -384,12 +387,12 @@ impl<'a> ServicePlan<'a> {
         }
     }
 
-    /// Plans a service that runs one copy on each node that may have one.
+    /// Plans a service that runs one copy on each eligible node.
     fn plan_every_node(&mut self, room: &mut FreeCapacity<'a>) {
         let (state, service) = (self.input.state, self.service);
         let open: Vec<&NodeRecord> = state.nodes.values().filter(|n| state.takes_tasks(n) && has_labels(n, self.service.spec())).collect();
         let (stays, leaves) = (self.stays.clone(), self.leaves.clone());
-        // A lost node may return with its task. Any other node that may not have a copy must stop its task.
+        // Stop the tasks on nodes that are not eligible for a copy. Lost nodes are an exception, because they may return with their tasks.
         let keeps =
             |t: &&TaskRecord| open.iter().any(|n| n.id == t.node) || state.nodes.get(&t.node).is_some_and(|n| n.state == NodeState::Lost);
         for task in stays.iter().chain(&leaves).filter(|t| !keeps(t)) {
@@ -438,8 +441,8 @@ impl<'a> ServicePlan<'a> {
                     // Start no more tasks for an update that failed.
                     self.commands.retain(|c| !matches!(c, Command::TaskPlace { .. }));
                     self.end_rollout(Rollout::Stopped(why));
-                    // If the update only changed the size of a volume, the current spec has already worked. A rollback to an older spec
-                    // would not help.
+                    // If the update only changed the size of a volume, the current spec is already known to work. A rollback to an older
+                    // spec would not help.
                     let is_new = service.last_completed.and_then(|version| service.specs.get(&version)) != Some(service.spec());
                     if service.spec().update.rollback && is_new && service.rollback_target().is_some() {
                         self.commands.push(Command::ServiceRollback(service.name.clone()));
@@ -450,8 +453,8 @@ impl<'a> ServicePlan<'a> {
     }
 
     fn failure(&self) -> Option<String> {
-        // While the update waits for another service, older tasks stay. They may have failed long ago, so only tasks of the new version
-        // count.
+        // Older tasks are kept while the update waits for another service. They may have failed long ago, so check only the tasks of the
+        // new version.
         let new = || self.stays.iter().filter(|t| t.version == self.service.version);
         if let Some(task) = new().find(|t| has_failed(t)) {
             let node = self.input.state.nodes.get(&task.node).map_or("a node", |n| n.name.as_str());

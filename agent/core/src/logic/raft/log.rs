@@ -1,14 +1,14 @@
-//! The log after the last compaction, in memory: raft-rs reads its entries from here.
+//! An in-memory copy of the log since the last compaction. raft-rs reads its entries from here.
 //!
-//! The process reads the store on disk only when it starts, so the log must also be in memory. Compaction limits its size
-//! (`limits::LOG_BYTES_MAX`). A peer that needs older entries gets the snapshot instead.
+//! The on-disk store is read only at startup, so the log must also be in memory. Compaction limits its size (`limits::LOG_BYTES_MAX`). A
+//! peer that needs older entries gets the snapshot instead.
 
 use crate::model::limits::LOG_ENTRIES_KEPT;
 use raft::eraftpb::{ConfState, Entry, HardState, Snapshot};
 use raft::{GetEntriesContext, RaftState, Storage, StorageError};
 use std::{cell::Cell, collections::VecDeque, sync::Arc};
 
-/// Maximum bytes of entries that are kept from before the snapshot.
+/// The maximum total size of the entries that are kept although the snapshot already covers them.
 const KEPT_BYTES_MAX: usize = 64 * 1024;
 
 pub(super) struct MemoryLog {
@@ -20,7 +20,7 @@ pub(super) struct MemoryLog {
     /// Index, term and membership of the newest snapshot, and the state that it contains.
     snapshot: (u64, u64, ConfState),
     data: Arc<Vec<u8>>,
-    /// A peer needs a snapshot, and the current snapshot is not suitable for this peer.
+    /// True if a peer needs a snapshot and cannot use the current one.
     wants_newer: Cell<bool>,
     pub(super) hard_state: HardState,
     /// The applied membership.
@@ -97,7 +97,7 @@ impl MemoryLog {
         self.entries.back().map_or(self.truncated.0, |e| e.index)
     }
 
-    /// Whether a newer snapshot was wanted since the last call.
+    /// Whether a peer has needed a newer snapshot since the last call of this function.
     pub(super) fn take_wants_newer(&self) -> bool {
         self.wants_newer.take()
     }
@@ -157,14 +157,14 @@ impl Storage for MemoryLog {
     }
 
     fn snapshot(&self, request_index: u64, to: u64) -> raft::Result<Snapshot> {
-        // A new member ignores a snapshot whose membership does not contain it yet, so it would wait for ever.
+        // A new member ignores a snapshot that does not list it as a member. If it were sent such a snapshot, it would wait for ever.
         let conf = &self.snapshot.2;
         let contains_peer = [&conf.voters, &conf.voters_outgoing, &conf.learners, &conf.learners_next].iter().any(|set| set.contains(&to));
         if !contains_peer || self.snapshot.0 < request_index {
             self.wants_newer.set(true);
             return Err(raft::Error::Store(StorageError::SnapshotTemporarilyUnavailable));
         }
-        // The data is sent beside the message, which contains only the snapshot's position.
+        // The data is sent separately from the message, which contains only the snapshot's position.
         let mut snapshot = Snapshot::default();
         let meta = snapshot.mut_metadata();
         meta.index = self.snapshot.0;

@@ -11,8 +11,9 @@ pub struct Membership {
     /// Voters of the configuration that the group is leaving. If there are any, the configuration is joint: a decision needs a majority of
     /// the old voters and a majority of the new voters.
     pub outgoing: Vec<MemberId>,
-    /// True on the leader while a change is proposed but not applied yet. Also true while a change is complete, but this node has not
-    /// stored that durably. After a restart, the node would still need the old members, so no member may give up its seat yet.
+    /// True on the leader while a change is proposed but not applied yet. Also true after a change has been applied, until this node has
+    /// durably recorded that the change is committed. If the node restarted at that point, it would still need the old members. So no
+    /// member is allowed to give up its seat yet.
     pub pending: bool,
 }
 
@@ -33,7 +34,7 @@ impl Membership {
         self.voters.contains(&member) || self.learners.contains(&member) || self.outgoing.contains(&member)
     }
 
-    /// Whether a joint configuration is in force: then the leader must propose to leave it.
+    /// Whether a joint configuration is in force. If so, the leader must propose leaving it.
     pub fn is_joint(&self) -> bool {
         !self.outgoing.is_empty()
     }
@@ -49,7 +50,8 @@ pub enum Change {
         learners: Vec<MemberId>,
         remove: Vec<MemberId>,
     },
-    /// Leaves the joint configuration. (raft-rs' own auto-leave may never happen.)
+    /// Leaves the joint configuration. The leader proposes this itself, because raft-rs does not reliably leave the joint configuration
+    /// automatically.
     LeaveJoint,
     RemoveLearner(MemberId),
 }

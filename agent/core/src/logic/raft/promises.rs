@@ -1,6 +1,6 @@
 //! Protects the group from a member whose disk has lost votes or entries that the member had promised to keep (`docs/decisions/0012`).
 //!
-//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts the member's part in
+//! Raft assumes that a member never forgets a vote or an entry that it has acknowledged. This file restricts how the member takes part in
 //! elections, and lets the leader send forgotten entries again.
 
 use super::Consensus;
@@ -13,8 +13,8 @@ use raft::{
     eraftpb::{Message, MessageType},
 };
 
-/// Values for the `context` field of a rejection. Both ask the leader to find the end of this member's log again. `FORGOTTEN` also says
-/// that entries are certainly missing. An older build ignores such a rejection.
+/// Values for the `context` field of a rejection. Both values ask the leader to probe for the end of this member's log again. `FORGOTTEN`
+/// also says that entries are certainly missing. An older build ignores such a rejection.
 const FORGOTTEN: &[u8] = b"forgotten";
 const UNSURE: &[u8] = b"unsure";
 
@@ -23,7 +23,7 @@ const UNSURE: &[u8] = b"unsure";
 pub struct Supported {
     /// The candidate's log must end here or later.
     pub log: LogPosition,
-    /// The candidate's term must be higher: the member may have voted in this term.
+    /// The candidate's term must be higher than `after_term`, because the member might already have voted in `after_term`.
     pub after_term: u64,
 }
 
@@ -42,7 +42,7 @@ impl Consensus {
         }
     }
 
-    /// Makes this member a follower without a leader, in this term or in its own if that is higher.
+    /// Makes this member a follower without a leader, in `term` or in the member's current term, whichever is higher.
     pub fn follow_in(&mut self, term: u64) {
         self.node.raft.become_follower(term.max(self.term()), raft::INVALID_ID);
         self.draw_timeout();
@@ -58,7 +58,7 @@ impl Consensus {
         LogFacts { epoch, term: self.term(), last: self.last_position(), committed, leads: self.is_leader() }
     }
 
-    /// The member that, according to the last message, has lost entries that it had acknowledged. It may be this member.
+    /// If a member was just found to have lost acknowledged entries, returns that member. It may be this member itself.
     pub fn take_forgetful(&mut self) -> Option<MemberId> {
         self.forgetful.take()
     }
@@ -78,18 +78,22 @@ impl Consensus {
         !self.is_leader() && conf.voters == [self.member.0] && !self.may_lead()
     }
 
-    /// A member that supports no candidate may be a clone of another node. The others must not mistake its messages for the original's.
+    /// Whether the message may be sent. A member that supports no candidate sends no pre-vote requests, because it may be a clone of
+    /// another node. The other members must not mistake the clone's messages for messages of the original.
     pub(super) fn may_send(&self, message: &Message) -> bool {
         message.get_msg_type() != MessageType::MsgRequestPreVote || self.supported != Supported::NONE
     }
 
-    /// Returns whether raft-rs may get the message.
+    /// Returns whether the message may be passed on to raft-rs.
     pub(super) fn screen(&mut self, message: &mut Message) -> bool {
         match message.get_msg_type() {
             MessageType::MsgRequestPreVote | MessageType::MsgRequestVote => {
                 let log = LogPosition { term: message.log_term, index: message.index };
                 // A member becomes a voter only after it has received the log. So a voter with an empty log has lost its log.
                 let is_supported = self.last_index() > 0 && log >= self.supported.log && message.term > self.supported.after_term;
+                if !is_supported && message.term == self.term() {
+                    self.tell_term(message);
+                }
                 // raft-rs rejects a candidate with a lower term, and the rejection tells the candidate the current term.
                 is_supported || message.term < self.term()
             }
@@ -107,9 +111,23 @@ impl Consensus {
         }
     }
 
-    /// A heartbeat makes a member commit entries without comparing them with the leader's, because the member has acknowledged them. But an
-    /// old disk may lack them, or have entries of an earlier leader in their place. A log certainly matches the leader's only if it ends in
-    /// the leader's term.
+    /// Rejects a pre-vote request for this member's current term, so that the candidate learns the term and asks for the next one.
+    ///
+    /// Without an answer, the candidate would ask for the same term for ever. If it has the longest log, the group would then never elect a
+    /// leader.
+    fn tell_term(&mut self, request: &Message) {
+        if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != Supported::NONE {
+            let mut rejection = Message { to: request.from, from: self.member.0, term: self.term(), reject: true, ..Message::default() };
+            rejection.set_msg_type(MessageType::MsgRequestPreVoteResponse);
+            self.node.raft.msgs.push(rejection);
+        }
+    }
+
+    /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's log, and asks the leader to probe again.
+    ///
+    /// Normally a member commits up to that index without comparing entries, because it has acknowledged these entries before. But a disk
+    /// that was restored from an old copy may lack the entries, or have entries of an earlier leader in their place. A log is guaranteed to
+    /// match the leader's log only if its last entry is from the leader's term.
     fn check_commit(&mut self, heartbeat: &mut Message) {
         let is_missing = heartbeat.commit > self.last_index();
         if heartbeat.commit <= self.commit_index() || !is_missing && self.last_term() >= heartbeat.term {
@@ -139,5 +157,28 @@ impl Consensus {
         if rejection.context == FORGOTTEN {
             self.forgetful = Some(MemberId(rejection.from));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        logic::raft::{TickTimings, originate},
+        model::io::Restored,
+    };
+
+    #[test]
+    fn a_candidate_for_a_term_in_which_this_member_may_have_voted_learns_that_term() {
+        let batch = originate(MemberId(1), 5, 5, Default::default());
+        let restored = Restored { member: Some(MemberId(1)), snapshot: batch.snapshot, entries: Vec::new(), hard_state: batch.hard_state };
+        let timings = TickTimings { heartbeat: 1, election_min: 10, election_max: 20 };
+        let mut member = Consensus::new(MemberId(1), &restored, timings, 1, 0).expect("the data is consistent");
+        member.supported = Supported { after_term: 5, ..Supported::default() };
+        let mut request = Message { to: 1, from: 2, term: 5, log_term: 5, index: 9, ..Message::default() };
+        request.set_msg_type(MessageType::MsgRequestPreVote);
+        assert!(!member.screen(&mut request));
+        let sent: Vec<_> = member.node.raft.msgs.iter().map(|sent| (sent.get_msg_type(), sent.to, sent.term, sent.reject)).collect();
+        assert_eq!(sent, [(MessageType::MsgRequestPreVoteResponse, 2, 5, true)]);
     }
 }

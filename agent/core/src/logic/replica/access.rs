@@ -1,4 +1,5 @@
-//! Which certificates the drivers must accept, according to the newest state or the last answer to a report.
+//! Tells the drivers (the daemon's I/O layer) which certificates they must accept. The list comes from the newest state or the last answer
+//! to a report.
 
 use super::Replica;
 use crate::model::{
@@ -8,9 +9,12 @@ use crate::model::{
 use std::sync::Arc;
 
 impl Replica {
-    /// Sends the drivers the newest list of nodes and their keys, the leader and the CAs, if any of these changed. The drivers check
-    /// certificates against them.
+    /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
+    /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
+        if self.contact.has_newer_members() && self.leader_address().is_some() {
+            self.contact.forget_newer_members();
+        }
         let access = self.access_now();
         if self.access.as_deref() != Some(&access) {
             let access = Arc::new(access);
@@ -20,11 +24,11 @@ impl Replica {
     }
 
     fn access_now(&self) -> Access {
-        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that has not applied the membership change yet
-        // would refuse the messages of a candidate that it may have to elect.
+        // A node counts as a member as soon as it has an assigned seat. Otherwise, a voter that is still unaware of the membership change
+        // would refuse messages from a candidate that needs its vote.
         let mut nodes: Vec<(NodeId, Vec<u8>, bool)> =
             self.state.nodes.values().map(|n| (n.id, n.public_key.clone(), n.member.is_some())).collect();
-        for peer in self.contact.managers() {
+        for peer in self.contact.trusted() {
             match nodes.iter_mut().find(|(id, _, _)| *id == peer.node) {
                 Some(known) => known.2 = true,
                 None => nodes.push((peer.node, peer.public_key.clone(), true)),

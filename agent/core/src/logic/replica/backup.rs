@@ -1,7 +1,7 @@
-//! The cluster's own backup: a manager makes it for a person, the leader stores it in the bucket every night, and the first node of a new
-//! cluster restores it.
+//! Handles the backup of the cluster's own state. Any manager creates a backup when an administrator asks for one, and the leader uploads a
+//! backup to the bucket every night. The first node of a new cluster can restore a backup.
 //!
-//! The replicated state does not record the uploads. A new leader stores the backup once more, which does no harm.
+//! The replicated state does not record the uploads. So a new leader uploads the backup again, which does no harm.
 
 use super::Replica;
 use crate::{
@@ -28,7 +28,7 @@ use crate::{
 /// The shortest time between two uploads.
 const UPLOAD_AGAIN_MS: u64 = 60_000;
 
-/// The uploads of one leader.
+/// The status of this leader's backup uploads.
 #[derive(Default)]
 pub(super) struct Uploads {
     /// The `backup_mark` of the file in the bucket.
@@ -36,12 +36,12 @@ pub(super) struct Uploads {
     /// The id and the mark of the upload that is under way.
     under_way: Option<(u64, u64)>,
     not_before: u64,
-    /// Why the last upload has failed.
+    /// Why the last upload failed.
     failure: Option<String>,
 }
 
 impl Replica {
-    /// `index`: the backup must contain this log entry.
+    /// Answers a request for a backup. The backup must include the log entry at `index`.
     pub(super) fn handle_backup(&mut self, ticket: Ticket, index: u64) {
         if self.config.keyring.is_none() || self.applied < index {
             return self.reply(ticket, Answer::Unavailable { why: "this node does not have the cluster's newest state".into() });
@@ -52,7 +52,7 @@ impl Replica {
         }
     }
 
-    /// `None`: no person has chosen a passphrase.
+    /// Returns the unencrypted backup and the key to encrypt it with, or `None` if no administrator has set a passphrase.
     fn plain_backup(&self) -> Option<PlainBackup> {
         let (name, secrets_key) = (SecretName::new(Project::FIRST, BACKUP_KEY), &self.config.keyring.as_ref()?.secrets_key);
         let key = Sealer::new(secrets_key).open(&codec::encode(&name), &self.state.secrets.as_ref()?.get(&name)?.sealed)?;
@@ -61,7 +61,7 @@ impl Replica {
         Some(PlainBackup { key: SecretValue::new(key), content: SecretValue::new(codec::encode(&backup)) })
     }
 
-    /// The backup has the secrets of all projects, so it goes only to the bucket of the first project.
+    /// The backup contains the secrets of all projects, so it goes only to the bucket of the first project.
     fn backup_bucket(&self) -> Option<&Bucket> {
         self.state.script.backups.as_ref()?.bucket.as_ref().filter(|_| !self.state.destroying)
     }
@@ -70,7 +70,8 @@ impl Replica {
         self.state.secrets.iter().flatten().any(|(name, _)| name.is_backup_key())
     }
 
-    /// A number that changes when the bucket needs a new backup: every night, and after a copy of a volume, a new secret or new modules.
+    /// A number that changes when the bucket needs a new backup: every night, and whenever a volume is copied to a bucket, a secret changes
+    /// or new modules are applied.
     fn backup_mark(&self) -> u64 {
         let night = period_begin(self.clock.reading(self.now.mono), DAY_MS, &Zone::parse(&self.config.time_zone).unwrap_or(Zone::UTC));
         let copies = self.state.repositories().filter(|(_, copies)| copies.node().is_none()).filter_map(|(_, copies)| copies.at_ms());
@@ -89,10 +90,10 @@ impl Replica {
         if leading.uploads.stored == Some(mark) {
             return;
         }
-        // If the bucket's key is missing, the plan reports this.
+        // A missing access key for the bucket is not reported here, because the plan reports it.
         let name = SecretName::new(Project::FIRST, &bucket.key);
         let Some(key) = self.state.secrets.as_ref().and_then(|secrets| self.open_secret(&name, secrets.get(&name)?)) else { return };
-        let access = BucketAccess { folder: Bucket { path: format!("{}/{}", bucket.path, self.state.cluster), ..bucket.clone() }, key };
+        let access = BucketAccess { folder: bucket.folder_of(self.state.cluster), key };
         let id = self.call_id(0);
         let (Some(backup), Some(leading)) = (self.plain_backup(), &mut self.leading) else { return };
         leading.uploads.under_way = Some((id, mark));
@@ -121,7 +122,8 @@ impl Replica {
         Some(format!("s3://{} gets no backup of the cluster itself until `disco backup FILE` has set a passphrase", bucket.path))
     }
 
-    /// Replaces the state as a recovery does, so this node must be alone. `nodes`: how many nodes the cluster is going to have.
+    /// Restores a backup. This replaces the whole state, as `recovery.rs` does, so this node must be the only node of its cluster. `nodes`
+    /// is the number of nodes that the cluster is going to have.
     pub(super) fn handle_restore(&mut self, ticket: Ticket, content: &SecretValue, nodes: u32) {
         let backup = match ClusterBackup::read(content.as_bytes()) {
             Ok(backup) => backup,
@@ -131,16 +133,16 @@ impl Replica {
             return self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done });
         }
         if let Some(why) = self.state.why_not_new() {
-            return self.refuse(ticket, "exists", format!("only a new cluster takes a backup, and {why}"));
+            return self.refuse(ticket, "exists", format!("a backup can be restored only into a new cluster, but {why}"));
         }
         // Wait until all entries are applied, because an unapplied entry may admit a second node.
         let is_idle = self.leads_settled() && self.consensus.as_ref().is_some_and(|consensus| consensus.last_index() == self.applied);
         let Some(keyring) = self.config.keyring.as_mut().filter(|_| is_idle) else { return self.reply(ticket, Answer::Busy) };
         // The keyring becomes durable before the state does. If the process ends in between, no harm is done: the cluster is still new, so
-        // nothing is encrypted with the old or the new key.
+        // nothing has been encrypted with either key.
         keyring.secrets_key = backup.secrets_key.as_bytes().to_vec();
         let (mut state, last_index) = (self.state.clone(), self.applied.max(backup.index));
-        self.log(Level::Info, format!("restores the backup of cluster {}", backup.state.cluster));
+        self.log(Level::Info, format!("restoring the backup of cluster {}", backup.state.cluster));
         let member = state.restore(self.config.node, backup, nodes);
         self.continue_alone(ticket, &state, member, last_index);
     }

@@ -1,8 +1,8 @@
-//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports, and the answers name the
-//! managers.
+//! Keeps a node in contact with the cluster if it receives no messages from the leader: the node sends reports about itself, and the
+//! answers list the managers.
 //!
-//! Raft members get messages from the leader, so they send no reports. All other nodes, and members without contact to a leader, send a
-//! report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
+//! Raft members get messages from the leader, so they normally send no reports. All other nodes, and members without contact to a leader,
+//! send a report about once a second. They send it to the leader or, if they do not know the leader, to the first manager that answers.
 
 use super::{
     Replica,
@@ -34,31 +34,36 @@ const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 pub(super) struct Contact {
     leader: Option<(NodeId, String)>,
     managers: Vec<Peer>,
+    /// Members that another member has named, and that have no seat in this node's state. The list is cleared when this node knows a
+    /// leader again.
+    newer_members: Vec<Peer>,
     removed: Vec<NodeId>,
     authorities: Authorities,
-    /// The manager that made this node a member. Needed until the state contains the seat of each node.
+    /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
+    /// the seats of the other nodes.
     added_by: Option<NodeId>,
-    /// For each member that is missing in the state: the node that last sent messages as this member.
+    /// For each member that is missing from the state: the node that last sent messages as that member.
     senders: BTreeMap<MemberId, NodeId>,
     /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
     silent: BTreeMap<NodeId, u64>,
     /// When this node last heard from each member.
     heard_at: BTreeMap<MemberId, u64>,
-    /// Since when this member knows no leader.
+    /// Since when this member has been without a leader.
     leaderless_since: Option<u64>,
     next_report: u64,
     asked_at: Option<u64>,
     /// When the newest report was sent. An answer may belong to an earlier report, for example after a pause of this process.
     sent: Option<Now>,
-    /// Round trip of the reports. It is smoothed, because the first report to a leader also takes the time of the handshake.
+    /// The round-trip time of reports. It is smoothed, because the first report to a leader also includes the handshake.
     round_trip_ms: Option<u32>,
-    /// The last leader that answered a report of this process.
+    /// The last leader that answered a report from this process.
     answered_by: Option<NodeId>,
 }
 
 /// A node counts as unreachable for this long after a failure to reach it.
 const SILENT_FOR_MS: u64 = 10_000;
-/// Members without a leader ask each other for votes more often than this. So a member that is silent for longer counts as missing.
+/// While there is no leader, a member that is silent for this long is considered missing. A live member would have asked for votes within
+/// this time.
 const MISSED_AFTER_MS: u64 = 5_000;
 
 impl Contact {
@@ -79,7 +84,29 @@ impl Contact {
     }
 
     pub(super) fn trusts(&self, node: NodeId) -> bool {
-        self.added_by == Some(node) || self.managers.iter().any(|p| p.node == node)
+        self.added_by == Some(node) || self.trusted().any(|p| p.node == node)
+    }
+
+    /// The nodes whose Raft messages this node accepts even if they have no seat in its state.
+    pub(super) fn trusted(&self) -> impl Iterator<Item = &Peer> {
+        self.managers.iter().chain(&self.newer_members)
+    }
+
+    /// Keeps at most `MANAGERS_MAX` members, and drops the oldest one to make room.
+    pub(super) fn add_newer_member(&mut self, member: Peer) {
+        self.newer_members.retain(|other| other.node != member.node);
+        if self.newer_members.len() >= MANAGERS_MAX {
+            self.newer_members.remove(0);
+        }
+        self.newer_members.push(member);
+    }
+
+    pub(super) fn has_newer_members(&self) -> bool {
+        !self.newer_members.is_empty()
+    }
+
+    pub(super) fn forget_newer_members(&mut self) {
+        self.newer_members = Vec::new();
     }
 
     pub(super) fn managers(&self) -> &[Peer] {
@@ -98,10 +125,10 @@ impl Contact {
         self.leader.clone()
     }
 
-    /// The node and address to which an answer to `member` must be sent. A new member has no state yet, so it uses the node that sent it
-    /// messages.
+    /// The node and address to which an answer to `member` must be sent. A new member has no state in which to look this up, so it answers
+    /// the node that sent the messages.
     pub(super) fn address_of(&self, member: MemberId) -> Option<(NodeId, String)> {
-        let known = |id: NodeId| self.managers.iter().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
+        let known = |id: NodeId| self.trusted().find(|p| p.node == id).map(|p| (p.node, p.address.clone()));
         let sender = self.senders.get(&member).copied().or(self.added_by);
         sender.and_then(known).or_else(|| self.leader.clone())
     }
@@ -113,7 +140,7 @@ impl Contact {
         }
     }
 
-    /// Records that `node` sent a message as `member`, which the state does not contain. Keeps at most `MANAGERS_MAX` entries.
+    /// Records that `node` sent a message as `member`, a member that is missing from the state. Keeps at most `MANAGERS_MAX` entries.
     pub(super) fn record_sender(&mut self, member: MemberId, node: NodeId) {
         if self.senders.len() >= MANAGERS_MAX && !self.senders.contains_key(&member) {
             self.senders.clear();
@@ -121,7 +148,7 @@ impl Contact {
         self.senders.insert(member, node);
     }
 
-    /// Records that `member` sent a message at `now`. Drops old entries once the map has as many members as a joint configuration can have.
+    /// Records that `member` sent a message at `now`. To bound the map, drops old entries once it holds `2 * MANAGERS_MAX` of them.
     pub(super) fn heard_member(&mut self, member: MemberId, now: u64) {
         if self.heard_at.len() >= 2 * MANAGERS_MAX && !self.heard_at.contains_key(&member) {
             self.heard_at.retain(|_, at| *at + MISSED_AFTER_MS > now);
@@ -148,7 +175,7 @@ impl Replica {
                 self.contact.round_trip_ms = Some(before - before / 4 + took / 4);
             }
             self.contact.leader = leader;
-            // An answer without managers only names the leader: it contains no orders.
+            // An answer that lists no managers contains no orders: it only names the leader.
             if !managers.is_empty() {
                 self.contact.answered_by = self.contact.leader.as_ref().map(|(node, _)| *node);
                 if let Some((leader, address)) = self.contact.leader() {
@@ -180,7 +207,7 @@ impl Replica {
         self.is_silent(member) || quiet && self.leaderless_for_ms() >= LEADER_SILENT_MS
     }
 
-    /// How long this member has known no leader, milliseconds.
+    /// How long this member has been without a leader, in milliseconds.
     pub(super) fn leaderless_for_ms(&self) -> u64 {
         self.contact.leaderless_since.map_or(0, |since| self.now.mono.saturating_sub(since))
     }
@@ -190,12 +217,12 @@ impl Replica {
             _ if self.seat_change.is_some() => false,
             None => !self.config.seeds.is_empty() || !self.contact.managers.is_empty(),
             Some(_) if self.leading.is_some() => self.possible_managers().next().is_some(),
-            // The state names all known nodes only after the stored log is applied.
+            // Wait until the stored log is applied, because only then does the state list all nodes that this member must ask.
             Some(consensus) if self.returning.is_asking() => self.applied >= consensus.commit_index(),
             Some(_) if self.is_behind() => true,
             Some(consensus) => {
                 let alone = self.state.nodes.len() == 1;
-                // A new member without a state gets messages from the leader, but may not know the address for its answers.
+                // A new member without a state gets messages from the leader, but might not know where to send its answers.
                 let has_no_state = self.applied == 0;
                 // A member whose elections fail again and again may have been removed from the cluster. It can learn this only from the
                 // answer to a report.
@@ -203,7 +230,8 @@ impl Replica {
                 // If this node gets the leader's messages but cannot answer them, only a report can inform the leader.
                 let unanswered = consensus.leader().is_some_and(|leader| self.is_silent(leader));
                 let silent = leaderless || unanswered || consensus.leader_silent_ms() > LEADER_SILENT_MS;
-                // Each new leader must warn people that tasks run as the node's own user.
+                // If this node's tasks still run as the node's own Unix user, report that to each new leader, so that the status can warn
+                // about it.
                 let must_warn = self.config.task_users == TaskUsers::Former
                     && self.leader_address().is_some_and(|(leader, _)| self.contact.answered_by != Some(leader));
                 let has_news = has_no_state
@@ -266,8 +294,8 @@ impl Replica {
     }
 
     pub(super) fn report_addresses(&self) -> Vec<ManagerAddress> {
-        // If this node runs from a copied data folder, the original node answers at the recorded address. So try that address first: the
-        // other members must learn about the copy before they learn its new address.
+        // This node may be a clone that runs from a copied data folder. Then the original node still answers at the address in the state.
+        // Try that address first, because the clone must be detected before the other members learn its address.
         let record = self.state.nodes.get(&self.config.node).filter(|_| self.returning.is_asking());
         let original = record.map(|record| ManagerAddress::to(record.id, record.address.clone()));
         let leader = self.contact.leader.iter().map(|(node, address)| ManagerAddress::to(*node, address.clone()));
@@ -288,7 +316,7 @@ impl Replica {
         Some(self.contact.asked_at.map_or(due, |at| at + REPORT_FORGOTTEN_AFTER_MS))
     }
 
-    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because of news about tasks.
+    /// When to send the next report, if one is needed: to stay in contact, for a lease, or because the state of a task has changed.
     fn report_due(&self) -> Option<u64> {
         let may_report = self.seat_change.is_none();
         let routine = self.wants_to_report().then_some(self.contact.next_report);
@@ -306,8 +334,8 @@ impl Replica {
     pub(super) fn leader_address(&self) -> Option<(NodeId, String)> {
         match &self.consensus {
             Some(consensus) => {
-                // A learner never starts an election, so raft-rs would name a dead leader for ever. So check that the leader has sent a
-                // message recently.
+                // A learner never starts an election, so raft-rs would keep reporting a dead leader for ever. To prevent that, check that
+                // the leader has sent a message recently.
                 let heard = consensus.is_leader() || consensus.leader_silent_ms() <= LEADER_SILENT_MS;
                 let leader = self.state.node_of_member(consensus.leader().filter(|_| heard)?)?;
                 Some((leader.id, self.newest_address(leader)))

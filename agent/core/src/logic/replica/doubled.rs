@@ -1,28 +1,31 @@
-//! Notices that two processes run as one node, because a data folder was copied to another machine.
+//! Detects when two processes run as the same node, which happens if a data folder is copied to another machine.
 //!
-//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place. While
-//! that process keeps sending messages, the reports of the other process are refused. So the other process gets no orders and no Raft
-//! messages. No process is stopped: only a person knows which machine has the right data.
+//! Reports and Raft messages carry a number that identifies the process. The process at the node's recorded address keeps its place, which
+//! means that the cluster treats it as the real node. While that process keeps sending messages, the reports of the other process are
+//! refused. So the other process gets no tasks to run and no Raft messages. Neither process is stopped, because only an administrator knows
+//! which machine has the right data.
 
 use super::Replica;
 use crate::model::{ids::NodeId, io::Level, node::is_address, notice::Problem, query::Report};
 use std::collections::BTreeMap;
 
-/// Two processes count as running at once if their messages overlap for longer than this. Delayed messages can cause a shorter overlap.
+/// Two processes count as running concurrently if the periods in which they send messages overlap by more than this. Delayed messages can
+/// cause a shorter overlap.
 const OVERLAP_MS: u64 = 2_000;
-/// A node gets a new address only after its former process was silent for this long.
+/// A node's new address is accepted only after its former process has been silent for this long.
 const SILENT_MS: u64 = 3_000;
-/// Like `SILENT_MS`, but for a process that is known to be a copy. Most machines restart in less time.
+/// Like `SILENT_MS`, but for a process that is known to be a copy. The wait is longer so that the copy does not take over while the
+/// original machine merely restarts.
 const COPY_WAITS_MS: u64 = 60_000;
-/// The status reports that a node runs twice until one of the two processes has been silent for this long.
+/// The status keeps reporting a duplicated node until one of its two processes has been silent for this long.
 const NAMED_MS: u64 = 10_000;
 const PROCESSES_MAX: usize = 3;
 
 #[derive(Debug, Default)]
 pub(super) struct Processes {
-    /// The last processes of each node, in the order in which they were first heard.
+    /// The most recent processes of each node, in the order of their first messages.
     heard: BTreeMap<NodeId, Vec<Process>>,
-    /// When this node's own reports were refused first and last.
+    /// The times of the first and the last refusal of this node's own reports.
     refused: Option<(u64, u64)>,
 }
 
@@ -70,7 +73,8 @@ impl Replica {
         }
     }
 
-    /// Records the process that has sent the report. Returns whether another process has this node's place, or may still have it.
+    /// Records the process that has sent the report. Returns true if the report must be refused because another process is, or may still
+    /// be, running as the same node.
     pub(super) fn is_doubled(&mut self, report: &Report) -> bool {
         if report.node == self.config.node {
             self.hear_process(report.node, self.config.boot, Some(&self.config.address.clone()));
@@ -89,19 +93,19 @@ impl Replica {
         let (own, now) = (&processes[place], self.now.mono);
         let keeps_place = |(other_place, other): (usize, &Process)| match (has_moved, own.overlaps(other)) {
             _ if other_place == place => false,
-            // If both have new addresses, the one that was heard first keeps the place.
+            // If both have new addresses, the one whose first message arrived earlier is treated as the real node.
             _ if !other.may_be_at(&record.address) => has_moved && other_place < place && other.last + SILENT_MS > now,
             (true, true) => other.last + COPY_WAITS_MS > now,
             (true, false) => other.last + SILENT_MS > now,
-            // Both name the same address.
+            // Both processes report the same address.
             (false, true) => other_place < place && other.address.is_some() && other.last + SILENT_MS > now,
             (false, false) => false,
         };
-        // A new leader may not have heard the other process yet.
+        // A new leader may not have heard from the other process yet.
         has_moved && leading.since + SILENT_MS > now || processes.iter().enumerate().any(keeps_place)
     }
 
-    /// Node `by` has refused this node's report.
+    /// Called when node `by` has refused this node's report on the grounds that another process is running as this node.
     pub(super) fn handle_doubled(&mut self, by: Option<NodeId>) {
         let now = self.now.mono;
         self.returning.ask(now + if by == Some(self.config.node) { COPY_WAITS_MS } else { SILENT_MS });

@@ -1,4 +1,4 @@
-//! Requests from machines without a certificate: to join with a token, and to check whether a token is valid.
+//! Handles requests from machines that have no certificate: joining with a token, and checking whether a token is valid.
 
 use super::Replica;
 use crate::{
@@ -43,7 +43,8 @@ impl Replica {
         self.propose_for(ticket, None, None, Command::Join { credential, node: Box::new(node) }, None);
     }
 
-    /// The credential of this token: a launch or a stored token. `None` if the token does not belong to this cluster.
+    /// Identifies a token: it either belongs to a machine that the cluster launched, or is stored in the state. Returns `None` if the token
+    /// does not belong to this cluster.
     fn credential(&self, keyring: &Keyring, token: &ShownToken) -> Option<Credential> {
         if let Some(operation) = token::check_launch(keyring, self.state.cluster, token) {
             return Some(Credential::Launch(operation));
@@ -51,14 +52,14 @@ impl Replica {
         self.state.token_by_key(&token.key).map(|record| Credential::Token(record.id.clone()))
     }
 
-    /// Checks the token against this manager's own copy of the state. If the copy does not contain the token yet, the caller must wait,
-    /// like all callers without a valid token.
+    /// Checks the token against this manager's own copy of the state. If that copy does not contain the token yet, the caller is treated
+    /// like any caller without a valid token, and must wait.
     pub(super) fn handle_invited(&mut self, ticket: Ticket, token: &ShownToken, node: NodeId) {
         let credential = self.config.keyring.as_ref().and_then(|keyring| self.credential(keyring, token));
         let stamp_ms = self.clock.reading(self.now.mono);
         match credential.is_some_and(|credential| self.state.invites(&credential, node, stamp_ms)) {
             true => self.reply(ticket, Answer::Written { index: self.applied, result: Written::Done }),
-            false => self.refuse(ticket, "token_unknown", "this manager knows no valid token of this node".into()),
+            false => self.refuse(ticket, "token_unknown", "this manager knows of no valid token for this node".into()),
         }
     }
 
@@ -68,7 +69,8 @@ impl Replica {
         let Some(keyring) = &self.config.keyring else {
             return self.refuse(ticket, "not_a_manager", "this node is a worker; ask a manager".into());
         };
-        // Machines that an earlier build launched can only send the token itself.
+        // Machines launched by an earlier build send the token itself instead of proving that they have it. Accept that only until the
+        // upgrade is finished.
         if token.sent && self.state.allows(token::KIND_OF_KEYS) {
             return self.refuse(
                 ticket,

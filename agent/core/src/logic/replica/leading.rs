@@ -1,7 +1,7 @@
-//! What only a leader does: it observes, plans, proposes the planned commands and makes the planned calls.
+//! The work of the leader: it observes, plans, proposes the planned commands and makes the planned calls.
 //!
-//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader
-//! makes no plan before that.
+//! A term begins with the entry `Leading`. Until that entry is applied, the state may lack decisions of earlier leaders, so the leader does
+//! not plan yet.
 
 use super::{Replica, backup::Uploads, old_data::OldData, propose::Refusal, reports::Allowances};
 use crate::{
@@ -21,8 +21,8 @@ use crate::{
 use std::collections::BTreeMap;
 
 const PLAN_EVERY_MS: u64 = 500;
-/// A plan may be late by this much. Usually the node wakes up within this time to send heartbeats, so it need not wake up only for the
-/// plan.
+/// How long a plan is allowed to be delayed. The node usually wakes up within this time anyway to send heartbeats, which saves a separate
+/// wake-up for the plan.
 const PLAN_WAITS_MS: u64 = 200;
 /// A node that sent a message within this time is alive, even if the provider's list omits its instance.
 const HEARD_RECENTLY_MS: u64 = 2_000;
@@ -39,11 +39,11 @@ pub(super) struct Leading {
     proposed_to: u64,
     plan_soon: bool,
     planned_at: u64,
-    /// Log index of the newest `ClockSetBack` entry: no command gets a time stamp until that entry is applied.
+    /// Log index of the newest `ClockSetBack` entry: other commands are not proposed until that entry is applied.
     set_back_at: u64,
     /// How many more log entries the reports of other nodes may cause.
     pub(super) allowances: Allowances,
-    /// Nodes whose configuration has labels that their token does not allow, and the reason as text.
+    /// Nodes that are configured with labels that their token does not allow, each with the reason as text.
     pub(super) refused_labels: BTreeMap<NodeId, String>,
     /// Commands that other modules asked for. The next plan proposes them.
     queued: Vec<Command>,
@@ -52,7 +52,7 @@ pub(super) struct Leading {
 }
 
 impl Leading {
-    /// Whether this leader has made the call with this id in its present term (see `call_id`).
+    /// Whether the call with this id was made in this leader's current term (see `call_id`).
     pub(super) fn has_made(&self, id: u64) -> bool {
         self.term == id >> 32
     }
@@ -61,12 +61,12 @@ impl Leading {
         self.observed.may_call(key, now)
     }
 
-    /// Makes no new plan before this entry is applied.
+    /// Postpones the next plan until this entry is applied.
     pub(super) fn holds_plan_until(&mut self, index: u64) {
         self.proposed_to = self.proposed_to.max(index);
     }
 
-    /// Records whether the node reaches this leader at the leader's own address.
+    /// Records whether the node can reach this leader at the address that the leader advertises.
     pub(super) fn record_way_back(&mut self, node: NodeId, has_way_back: bool, now: u64) {
         self.observed.record_way_back(node, has_way_back, now);
     }
@@ -76,7 +76,7 @@ impl Leading {
         self.observed.reach().obstacle(node).is_some()
     }
 
-    /// The node of this seat has reported that it no longer has the seat.
+    /// Records a node's report that it has given up this seat.
     pub(super) fn has_given_up(&mut self, seat: MemberId) {
         self.observed.member_removed(seat);
         self.plan_soon = true;
@@ -125,7 +125,7 @@ impl Replica {
         });
     }
 
-    /// Plans if a plan is due. True if something was proposed.
+    /// Runs the plan if it is due. Returns true if something was proposed.
     pub(super) fn lead(&mut self) -> bool {
         if self.leading.is_some() && self.gives_up_leadership() {
             return false;
@@ -188,14 +188,15 @@ impl Replica {
         proposed
     }
 
-    /// Whether a `ClockSetBack` entry is not applied yet. A command stamped now would move the cluster's time ahead again.
+    /// Whether a `ClockSetBack` entry is waiting to be applied. Any command proposed during that wait would get a timestamp from before the
+    /// correction, and would move the cluster's time ahead again.
     pub(super) fn is_setting_clock_back(&self) -> bool {
         self.leading.as_ref().is_some_and(|leading| leading.set_back_at > self.applied)
     }
 
     pub(super) fn execute(&mut self, decision: Decision) -> bool {
         match decision {
-            // Do not raise the ceiling while a join is not applied yet, because the joining node may run an older program.
+            // Do not raise the ceiling while a join is waiting to be applied, because the joining node may run an older program.
             Decision::Propose(Command::KindsAllow(_)) if self.unapplied(|command| matches!(command, Command::Join { .. })).is_some() => {
                 false
             }
@@ -335,7 +336,8 @@ impl Replica {
             }
             (CallKey::Terminate(operation), Provided::Done) => observed.find(operation).state = Some(InstanceState::Terminated),
             (CallKey::Start(operation), Provided::Done) => {
-                // Treat the start as failed until the node sends a message: then `heard` clears the back-off.
+                // Back off as after a failure, because the machine may not come up. `heard` clears the back-off when the node sends a
+                // message.
                 observed.back_off(key, now);
                 let found = observed.find(operation);
                 found.state = Some(InstanceState::Pending);
@@ -364,7 +366,7 @@ impl Replica {
                             found.state = Some(InstanceState::Failed);
                             observed.launch_refused(why.clone(), began, now);
                         }
-                        // The machine does not exist any more, which is the wanted result.
+                        // The machine no longer exists, which is the desired result.
                         CallKey::Terminate(_) if final_ => found.state = Some(InstanceState::Terminated),
                         _ => {}
                     }
@@ -374,7 +376,7 @@ impl Replica {
         }
     }
 
-    /// A node answered `AddMember`, `RemoveMember` or `DeleteVolume`, or could not be reached.
+    /// Handles a node's answer to `AddMember`, `RemoveMember` or `DeleteVolume`. `ok` is false if the call failed.
     pub(super) fn handle_node_answer(&mut self, key: CallKey, ok: bool) {
         let now = self.now.mono;
         let Some(leading) = &mut self.leading else { return };
@@ -429,7 +431,7 @@ impl Replica {
         self.leading.as_ref().and_then(|l| l.begins_at).is_some_and(|at| self.applied >= at)
     }
 
-    /// An administrator wants to remove this leader's node, so another voter must be able to lead.
+    /// Called when an administrator wants to remove this leader's node. The plan then makes another node a voter that can take over.
     pub(super) fn ask_to_step_down(&mut self) {
         if let Some(leading) = &mut self.leading {
             leading.observed.ask_to_step_down(self.now.mono);
@@ -455,7 +457,7 @@ impl Replica {
 
     pub(super) fn leading_deadline(&self) -> Option<u64> {
         let leading = self.leading.as_ref()?;
-        // The next plan waits until these entries are applied. It starts as soon as they are, so it needs no deadline.
+        // The next plan waits for the leader's pending entries. It starts as soon as they are applied, so it needs no deadline.
         if self.applied < leading.begins_at?.max(leading.proposed_to) {
             return None;
         }

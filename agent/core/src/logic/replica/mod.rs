@@ -7,16 +7,16 @@
 //! - `propose.rs`: commands become log entries
 //! - `joining.rs`: joins by token
 //! - `reads.rs`, `views.rs`: linearizable reads, and the answers to queries
-//! - `leading.rs`, `launch.rs`: what only a leader does; its request for a machine
+//! - `leading.rs`, `launch.rs`: the leader's work; its requests to launch machines
 //! - `reports.rs`: reports from other nodes
-//! - `contact.rs`: reports of a node that receives no messages from a leader
+//! - `contact.rs`: reports that this node sends when it does not hear from a leader
 //! - `moved.rs`: new addresses of managers while no node leads
 //! - `returning.rs`, `old_data.rs`, `doubled.rs`: data folders that are old copies, or are in use on two machines
-//! - `tasks.rs`, `hidden.rs`: this node's own tasks; links of nodes that cannot be called
+//! - `tasks.rs`, `hidden.rs`: this node's own tasks; links for nodes that the leader cannot connect to
 //! - `leases.rs`: for how long a node may run tasks whose volumes have `on_loss`
 //! - `scripting/`: which script hook runs when
 //! - `notify.rs`: posts problems to an address outside the cluster
-//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the majority was lost; the cluster's own backup; SIGTERM
+//! - `recovery.rs`, `backup.rs`, `shutdown.rs`: continuing after the loss of the majority; the cluster's own backup; SIGTERM
 //! - `rotation.rs`: replacing the CA
 //! - `access.rs`: which certificates the drivers accept
 //! - `time.rs`, `disk.rs`: the cluster's time and wrong clocks; slow and full disks
@@ -96,8 +96,8 @@ use time::OtherClocks;
 const TICKS_FED_MAX: u64 = 100;
 /// Take a snapshot after this many applied entries.
 const ENTRIES_PER_SNAPSHOT: u64 = 4096;
-/// While this node tries a new program, it does not compact its log, because a wrong snapshot would still exist after a return to the
-/// previous program. If the log exceeds this size, the node stops, and the previous program starts again.
+/// While this node runs a new program on trial, it does not compact its log, because a wrong snapshot would still exist after a return to
+/// the previous program. If the log exceeds this size, the node stops, and the previous program starts again.
 const TRIAL_LOG_BYTES_MAX: usize = SNAPSHOT_BYTES_MAX;
 /// After this long without a new entry, also compact a log of more than `IDLE_ENTRIES` entries.
 const IDLE_MS: u64 = 5_000;
@@ -142,7 +142,7 @@ pub struct Replica {
     tasks: Tasks,
     script: Scripting,
     access: Option<Arc<Access>>,
-    /// The list of images that the driver got last.
+    /// The list of images that was last sent to the driver.
     images: Vec<Image>,
     key_distribution: Option<KeyDistribution>,
     /// The state of this node's certificates, as the drivers report it.
@@ -202,8 +202,8 @@ impl Replica {
         } else if let Some(genesis) = replica.config.originate.take() {
             replica.originate(genesis)?;
         } else if replica.config.keyring.take().is_some() {
-            // Only members of the Raft group may keep the keyring, so delete it. The last process ended too early: either it had given up
-            // its seat but not deleted the keyring yet, or it had got the keyring but not taken the seat yet.
+            // Only members of the Raft group may keep the keyring, so delete it. The previous process ended too early: either it had given
+            // up its seat but not yet deleted the keyring, or it had received the keyring but not yet taken the seat.
             replica.effects.push_back(Effect::Keyring(None));
         }
         replica.settle();
@@ -330,7 +330,7 @@ impl Replica {
         effect
     }
 
-    /// Monotonic milliseconds at which `Input::Tick` is due.
+    /// The monotonic time, in milliseconds, at which `Input::Tick` is due.
     pub fn poll_deadline(&self) -> u64 {
         let mut due = u64::MAX;
         if let Some(consensus) = &self.consensus {
@@ -465,7 +465,7 @@ impl Replica {
         }
         let many_entries = consensus.entries_since_snapshot() >= ENTRIES_PER_SNAPSHOT;
         let many_bytes = consensus.log_bytes() > LOG_BYTES_MAX / 2 && consensus.entries_since_snapshot() > 0;
-        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until the next one.
+        // Compact the log of an idle node. Otherwise the entries of its last busy period would stay in memory until it is busy again.
         let idle = self.now.mono >= self.applied_at + IDLE_MS && consensus.entries_since_snapshot() > IDLE_ENTRIES;
         if consensus.take_wants_snapshot() || many_entries || many_bytes || idle {
             consensus.compact(Arc::new(self.state.encode()));

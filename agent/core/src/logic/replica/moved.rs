@@ -1,15 +1,15 @@
-//! Finds the other managers again if their addresses have changed while no node leads.
+//! Finds the other managers again if their addresses have changed and there is no leader.
 //!
-//! A node with a new address reports it to the leader, which records it in the state. If most managers have moved, for example into another
-//! network, no node can lead, so the state keeps their old addresses. But each member then sends its reports to all addresses that it
-//! knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it knows.
-//! Raft messages go to these addresses until the state has newer ones.
+//! Normally a node reports its new address to the leader, which records the address in the state. If most managers have moved, for example
+//! into another network, no node can lead, so the state keeps their old addresses. But each member then sends its reports to all addresses
+//! that it knows, and to its seeds. A member that gets such a report remembers the sender's address, and answers with all addresses that it
+//! knows. Raft messages go to these addresses until the state has newer ones.
 
 use super::Replica;
 use crate::model::{
     ids::NodeId,
     node::{NodeRecord, is_address},
-    query::{ManagerAddress, Peer},
+    query::Peer,
 };
 use std::collections::BTreeMap;
 
@@ -19,33 +19,33 @@ pub(super) struct Moved(BTreeMap<NodeId, NewAddress>);
 
 #[derive(Debug)]
 struct NewAddress {
-    /// The address that the state had when this node learned `now`. If the state has got another address since, that address is newer than
-    /// `now`.
+    /// The address that was recorded in the state when this node learned the new address. If the recorded address has changed since then,
+    /// it takes precedence over `now`.
     before: String,
     now: String,
-    /// True if the node itself reported this address. An address that another node names does not replace it then.
+    /// True if the node itself reported this address. Such an address is never replaced by second-hand information from another node.
     is_reported: bool,
 }
 
 impl Replica {
-    /// The node's address, even if the state does not contain the newest one yet.
+    /// The node's newest known address, even if the state does not contain it yet.
     pub(super) fn newest_address(&self, node: &NodeRecord) -> String {
         let moved = self.moved.0.get(&node.id).filter(|moved| moved.before == node.address);
         moved.map_or(&node.address, |moved| &moved.now).clone()
     }
 
-    /// A member has reported to this node, although this node does not lead.
+    /// Called when a member has sent a report to this node, although this node is not the leader.
     pub(super) fn hear_address(&mut self, node: NodeId, address: &str) {
         self.learn_address(node, address, true);
     }
 
-    /// A node has reported the address that the state contains. So any other address for this node is old, and may have come from a member
-    /// whose log was behind.
+    /// Called when a node has reported the same address that the state contains. Any other remembered address of that node is then
+    /// outdated. It may have come from a member whose log was behind.
     pub(super) fn confirm_address(&mut self, node: NodeId) {
         self.moved.0.remove(&node);
     }
 
-    /// The leader has answered a report from this address. Remember the address. Otherwise a member whose log is behind would send its Raft
+    /// Remembers the address at which the leader has answered a report. Otherwise a member whose log is behind would send its Raft
     /// answers to the leader's former address, and would never get the entries that contain the new address.
     pub(super) fn hear_leaders_address(&mut self, leader: NodeId, address: &str) {
         let Some(record) = self.state.nodes.get(&leader).filter(|_| self.consensus.is_some()) else { return };
@@ -57,16 +57,21 @@ impl Replica {
         }
     }
 
-    /// Another member, which knows no leader either, has named these addresses.
-    pub(super) fn handle_members_named(&mut self, members: Vec<ManagerAddress>) {
+    /// Handles a list of members from another member that also knows no leader.
+    ///
+    /// The list may contain members that are newer than this node's state. This node must accept their Raft messages, because such a member
+    /// may have the longest log and need this node's vote.
+    pub(super) fn handle_members_named(&mut self, members: Vec<Peer>) {
         for member in members {
-            if let Some(node) = member.node {
-                self.learn_address(node, &member.address, false);
+            self.learn_address(member.node, &member.address, false);
+            let is_new = self.state.nodes.get(&member.node).is_none_or(|node| node.member.is_none());
+            if is_new && member.node != self.config.node && self.consensus.is_some() && self.leader_address().is_none() {
+                self.contact.add_newer_member(member);
             }
         }
     }
 
-    /// Learns addresses only while this member knows no leader: a leader keeps the state up to date.
+    /// Records the address, but only while this member has no leader. If there is a leader, it keeps the addresses in the state up to date.
     fn learn_address(&mut self, node: NodeId, address: &str, is_reported: bool) {
         let Some(record) = self.state.nodes.get(&node).filter(|record| record.member.is_some() && node != self.config.node) else { return };
         if self.consensus.is_none() || self.leader_address().is_some() || !is_address(address) {

@@ -1,4 +1,5 @@
-//! What a leader does about nodes with old data: it gives them their seats again, and reports its findings in the status.
+//! Lets the leader handle nodes that run from an old copy of their data folder. The leader gives such a node its seat again, and reports
+//! its findings in the status.
 
 use super::Replica;
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
 };
 use std::collections::BTreeMap;
 
-/// How long the status keeps reporting such an incident.
+/// How long the status keeps reporting that a node had old data.
 const NAMED_MS: u64 = 3_600_000;
 /// A deposed leader steps down within this time.
 const STEPS_DOWN_WITHIN_MS: u64 = 4_000;
@@ -21,16 +22,17 @@ const OTHER_LEADER_MS: u64 = 30_000;
 
 #[derive(Debug, Default)]
 pub(super) struct OldData {
-    /// The last member that lacked acknowledged entries: the log index that it must reach, and when it said so.
+    /// The member most recently found to have lost acknowledged entries, the log index that it must reach again, and when the leader found
+    /// out.
     forgetful: Option<(MemberId, u64, u64)>,
-    /// A node that has seen more of the log than this leader has: its log index, and when it said so.
+    /// A node that reported a log index beyond the end of this leader's log, that index, and the time of the report.
     ahead: Option<(NodeId, u64, u64)>,
-    /// Other nodes that lead, and when they said so first and last.
+    /// Other nodes that claim to be the leader, each with the times of its first and its last claim.
     leaders: BTreeMap<NodeId, (u64, u64)>,
 }
 
 impl Replica {
-    /// Call this after Raft messages.
+    /// Checks whether a member has lost entries that it had acknowledged. Call this after processing Raft messages.
     pub(super) fn check_forgetful(&mut self) {
         let Some(member) = self.consensus.as_mut().and_then(|consensus| consensus.take_forgetful()) else { return };
         if let Some(leading) = &mut self.leading {
@@ -49,8 +51,8 @@ impl Replica {
         if report.applied > consensus.last_index() {
             leading.old_data.ahead = Some((report.node, report.applied, self.now.mono));
         }
-        // If the node reports an older seat or none, its disk dates from before it got its seat, so give it the seat again. If the report
-        // is merely outdated, the call changes nothing.
+        // If the node reports an older seat or none, its data predates its current seat, so give it that seat again. If the report is
+        // merely outdated, the call changes nothing.
         let seat = self.state.nodes.get(&report.node).and_then(|node| node.member);
         if let Some(member) = seat.filter(|seat| report.member < Some(*seat) && consensus.membership().contains(*seat))
             && is_settled
@@ -60,7 +62,7 @@ impl Replica {
         }
     }
 
-    /// Orders a node to give up a seat that it reports, although the state does not assign this seat to it.
+    /// Orders a node to give up a seat that it claims to hold but that the state does not assign to it.
     pub(super) fn remove_stray_member(&mut self, node: NodeId, member: MemberId) {
         let now = self.now.mono;
         let free = self.leading.as_ref().is_some_and(|l| l.observed.may_call(CallKey::RemoveMember(member), now));

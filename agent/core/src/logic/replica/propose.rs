@@ -17,14 +17,14 @@ pub(super) enum Refusal {
     TooLarge(usize),
     /// The state has this many bytes, which is above the limit, so it must not grow.
     NoRoom(usize),
-    /// The build of the node with this name does not understand the command.
+    /// The named node runs a build that does not understand the command.
     TooOld(String),
     /// An upgrade is not finished: older programs must still be able to read the log.
     NotYet,
     Raft(NotProposed),
 }
 
-pub(super) const NOT_YET: &str = "this needs the upgrade to be finished: `disco upgrade --finish`, after which there is no way back";
+pub(super) const NOT_YET: &str = "the upgrade must be finished first: run `disco upgrade --finish`, after which there is no way back";
 
 impl Replica {
     pub(super) fn propose(&mut self, request: Option<RequestId>, fence: Option<u64>, command: Command) -> Result<(u64, u64), Refusal> {
@@ -32,7 +32,7 @@ impl Replica {
         if kind > self.state.kinds_allowed() && !raises {
             return Err(Refusal::NotYet);
         }
-        // A node outside the group does not read the log, and becomes a member only once it understands the log's commands.
+        // Check only members. Other nodes do not read the log, and become members only once they understand the log's commands.
         let in_group = |member| self.consensus.as_ref().is_some_and(|c| c.membership().contains(member));
         let cannot_read = |n: &&NodeRecord| n.commands_known < kind && n.member.is_some_and(in_group);
         if let Some(old) = self.state.nodes.values().find(cannot_read) {
@@ -43,8 +43,8 @@ impl Replica {
         }
         let stamp_ms = match self.is_setting_clock_back() {
             false => self.clock.reading(self.now.mono),
-            // A new leader needs this entry before it can do anything else, so propose it at once. Its stamp of 0 does not affect the
-            // cluster's time.
+            // The cluster's time is being set back, so other commands must wait. But a new leader needs its `Leading` entry before it can
+            // do anything else, so propose that one at once. A timestamp of 0 does not affect the cluster's time.
             true if matches!(command, Command::Leading(_)) => 0,
             true => return Err(Refusal::Raft(NotProposed::Full)),
         };
@@ -54,7 +54,8 @@ impl Replica {
             return Err(Refusal::TooLarge(bytes.len()));
         }
         let proposed = consensus.propose(bytes).map_err(Refusal::Raft)?;
-        // Make no plan until the command that raises the limit is applied. Otherwise a node could get a seat according to the old limit.
+        // Make no plan until the command that raises the ceiling is applied. Otherwise the plan could give a seat to a node whose program
+        // is too old for the new ceiling.
         if let Some(leading) = self.leading.as_mut().filter(|_| raises) {
             leading.holds_plan_until(proposed.1);
         }
@@ -71,13 +72,15 @@ impl Replica {
         if taken > STATE_BYTES_MAX { Err(Refusal::NoRoom(taken)) } else { Ok(()) }
     }
 
-    /// Whether the answer to a request of this client can be remembered, even if all pending requests come from new clients.
+    /// Whether the state has room to remember an answer to this client, so that it can detect a repeated request. Assumes the worst case,
+    /// in which all pending requests come from new clients.
     pub(super) fn can_remember_client(&self, client: u64) -> bool {
         let clients = &self.state.clients;
         !self.state.allows(6) || clients.knows(client) || clients.len() + self.writes.len() < self.config.clients_max
     }
 
-    /// On the leader: if there is little room for new clients, forgets clients whose requests are too old to be repeated.
+    /// Runs on the leader. If the state has little room for new clients, returns a command that forgets the clients whose requests are too
+    /// old to be repeated.
     pub(super) fn forget_clients(&self) -> Option<Command> {
         let clients = &self.state.clients;
         if !self.state.allows(6) || clients.len() < self.config.clients_max / 2 {
@@ -87,7 +90,7 @@ impl Replica {
         clients.has_settled(up_to).then_some(Command::ClientsForget(up_to))
     }
 
-    /// Log index of the newest command that is in this node's log but not applied yet, and for which `is_wanted` is true.
+    /// Searches the commands in this node's log that are not applied yet. Returns the index of the newest one that satisfies `is_wanted`.
     pub(super) fn unapplied(&self, is_wanted: impl Fn(&Command) -> bool) -> Option<u64> {
         let ahead = self.consensus.as_ref()?.commands_after(self.applied);
         let is_one = |bytes: &[u8]| codec::decode::<Proposal>(bytes).is_ok_and(|proposal| is_wanted(&proposal.command));

@@ -1,8 +1,8 @@
-//! Reports from other nodes, and how much of them becomes log entries.
+//! Handles the status reports of other nodes, and limits how many log entries these reports cause.
 //!
-//! A faulty or malicious node may send reports at any rate, with different content each time. The leader renews the node's record only for
-//! changes that matter, and limits the entries to what an honest node with many busy tasks needs. A change that the leader leaves out is
-//! not lost, because the node's next report contains it again.
+//! A faulty or malicious node may send reports at any rate, with different content each time. The leader updates the node's record only for
+//! changes that matter. It also limits the rate of log entries for each node. The limit is high enough for an honest node with many busy
+//! tasks. A change that the leader skips is not lost, because the node's next report contains it again.
 
 use super::Replica;
 use crate::model::{
@@ -18,12 +18,12 @@ use crate::model::{
 };
 use std::collections::BTreeMap;
 
-/// Minimum time between two renewals of a node's record.
+/// Minimum time between two updates of a node's record.
 const UPDATE_EVERY_MS: u64 = 10_000;
-/// A difference in memory below this fraction (1/16) is not a change.
+/// A reported memory size counts as changed only if it differs from the recorded size by more than this fraction (1/16).
 const MEMORY_PART: u64 = 16;
-/// One node's reports may add this many entries at once, and one more after each `ENTRY_EVERY_MS`. An honest node does not need more for
-/// the news about its tasks.
+/// One node's reports may add a burst of this many log entries, and then one more every `ENTRY_EVERY_MS`. That is enough for an honest node
+/// to report changes to its tasks.
 const ENTRIES_AT_ONCE: u64 = 10;
 const ENTRY_EVERY_MS: u64 = 100;
 
@@ -41,7 +41,7 @@ impl Allowances {
         until + ENTRY_EVERY_MS > now + ENTRIES_AT_ONCE * ENTRY_EVERY_MS
     }
 
-    /// Whether this command, which a node's report caused, may become a log entry. If so, counts it.
+    /// Whether a command that results from a node's report may become a log entry. If so, counts it against the node's allowance.
     pub(super) fn take(&mut self, command: &Command, now: u64) -> bool {
         let (node, updates) = match command {
             Command::TaskSeen { node, .. } | Command::NodeCertificateStatus { node, .. } | Command::NodeDescribe { node, .. } => {
@@ -81,9 +81,10 @@ pub(super) struct Description {
 impl Replica {
     pub(super) fn handle_report(&mut self, ticket: Ticket, report: Report) {
         if self.is_doubled(&report) {
-            // A node that waits for its new address is not lost.
+            // The node may simply have moved, in which case it is waiting for the leader to accept its new address. So it must not be
+            // marked as lost.
             self.heard(report.node);
-            return self.refuse(ticket, DOUBLED, format!("another process has the place of node {}", report.node));
+            return self.refuse(ticket, DOUBLED, format!("another process is running as node {}", report.node));
         }
         if report.node == self.config.node {
             return self.refuse(ticket, "invalid", "a node does not report to itself".into());
@@ -93,7 +94,8 @@ impl Replica {
         }
         if self.leading.is_none() {
             self.hear_address(report.node, &report.address);
-            // Do not redirect a node to itself: the former leader may have restarted before this node noticed that it was gone.
+            // Do not redirect a node to itself. The sender may be the former leader, which has restarted so quickly that this node still
+            // considers it the leader.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
                 None if self.consensus.is_some() => Answer::Leaderless { members: self.members_with_addresses(), log: self.log_facts() },
                 _ => self.redirect(),
@@ -134,7 +136,7 @@ impl Replica {
             }
         }
         if !self.leads_settled() {
-            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would end tasks, so send none.
+            // The new leader may not know yet which tasks earlier leaders ordered. Incomplete orders would stop tasks, so send no orders.
             // But the node must learn who leads.
             let answer = Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() };
             return self.reply(ticket, answer);
@@ -179,7 +181,7 @@ impl Replica {
         };
         match command(labels) {
             Ok(command) => Description { command, refused_labels: None },
-            // The node keeps its labels, but it can still get its new name.
+            // The new labels were refused. The node keeps its old labels, but it can still get its new name.
             Err(why) => Description { command: command(&node.labels).unwrap_or_default(), refused_labels: Some(why) },
         }
     }
@@ -197,7 +199,7 @@ impl Replica {
         }
     }
 
-    /// The nodes whose labels are not allowed.
+    /// Returns a problem for each node whose labels are not allowed.
     pub(super) fn label_problems(&self) -> Vec<Problem> {
         let Some(leading) = &self.leading else { return Vec::new() };
         let own = self.own_description().refused_labels.map(|why| (self.config.node, why));
@@ -209,7 +211,7 @@ impl Replica {
         refused.filter_map(problem).collect()
     }
 
-    /// Queues the news in a report that the state does not contain yet. The next plan turns it into a log entry.
+    /// Queues commands for the parts of a report that the state does not contain yet. The next plan proposes these commands.
     fn record_news(&mut self, report: Report, outdated: bool) {
         let tasks = self.state.news_of(report.node, &report.tasks);
         if !tasks.is_empty() {
@@ -244,8 +246,8 @@ mod tests {
             updates += u32::from(allowances.take(&update(now), now));
             seen += u32::from(allowances.take(&news, now));
         }
-        assert_eq!(updates, 6, "one in ten seconds");
-        assert!((600..=610).contains(&(updates + seen)), "ten a second, not {seen}");
-        assert!(allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999), "others have their own");
+        assert_eq!(updates, 6, "expected one update every ten seconds");
+        assert!((600..=610).contains(&(updates + seen)), "expected ten entries per second, got {seen} task reports in a minute");
+        assert!(allowances.take(&Command::TaskSeen { node: NodeId(2), tasks: vec![] }, 59_999), "each node has its own allowance");
     }
 }

@@ -78,7 +78,8 @@ impl Replica {
         }
     }
 
-    /// Whether the client may do this write. Returns the term that fences the write if a script sent it.
+    /// Checks that the client may perform this write. If a script sent the write, returns the script's term as a fence: the write takes
+    /// effect only in that term.
     fn may_write(&self, principal: &Principal, op: &Op) -> Result<Option<u64>, (&'static str, String)> {
         let denied = |why: &str| Err(("denied", why.to_owned()));
         let Principal::Script { term, project } = principal else {
@@ -105,7 +106,7 @@ impl Replica {
         }
     }
 
-    /// Makes the command for the log from a request that was already permitted.
+    /// Turns an already authorized request into a log command.
     fn handle_write(&mut self, ticket: Ticket, id: RequestId, op: Op, fence: Option<u64>) {
         if self.leading.is_none() {
             let answer = self.redirect();
@@ -118,7 +119,7 @@ impl Replica {
         }
         let mut token = None;
         let command = match op {
-            // Older builds expect changes to the first project as different commands, so convert them.
+            // Older builds have separate commands for changes to the first project, so convert such a change to the matching command.
             Op::Command(Command::Project { project, change }) => Command::within(project, change),
             Op::Command(command) => command,
             Op::TokenCreate { role, ttl_ms, uses, labels } => {
@@ -129,7 +130,8 @@ impl Replica {
                     true => (Vec::new(), Some(new_token.key)),
                     false => (new_token.hash, None),
                 };
-                // Older builds cannot restrict labels: until the upgrade is finished, a token without labels stays unrestricted.
+                // Older builds cannot restrict a token's labels. So until the upgrade is finished, an empty list of labels means no
+                // restriction.
                 let labels = labels.filter(|labels| !labels.is_empty() || self.state.allows(6));
                 Command::TokenCreate { id: new_token.id, hash, role, ttl_ms, uses, labels, key }
             }
@@ -174,8 +176,8 @@ impl Replica {
         self.propose_for(ticket, Some(id), fence, command, token);
     }
 
-    /// A leader cannot remove itself. It transfers leadership, and the client must repeat the request to the next leader. If no other node
-    /// votes, another node must become a voter first.
+    /// Handles a request to remove the leader's own node. A leader cannot remove itself, so it transfers leadership, and the client must
+    /// repeat the request to the next leader. If the leader is the only voter, another node must become a voter first.
     fn leave_first(&mut self, ticket: Ticket) {
         let can_leave = self.with_plan_input(|input| plan::can_change_role(input, input.me, Role::Worker).is_ok()).unwrap_or_default();
         let Some(consensus) = &mut self.consensus else { return };
@@ -267,7 +269,7 @@ impl Replica {
         self.reply(waiting.ticket, answer);
     }
 
-    /// Handles a write whose log index now has another entry. The write will never be applied at this index.
+    /// Handles a write whose log index was taken by another entry. The write will never be applied at this index.
     pub(super) fn lost_write(&mut self, index: u64) {
         if let Some(waiting) = self.writes.remove(&index) {
             self.reply(waiting.ticket, lost_leadership());
@@ -319,13 +321,13 @@ impl Replica {
         }
     }
 
-    /// Asks the client to repeat its request. A new leader has not yet applied all decisions of earlier leaders, so it could refuse the
-    /// request wrongly.
+    /// Asks the client to repeat its request. Used until a new leader has applied all decisions of earlier leaders, because until then it
+    /// could wrongly refuse the request.
     pub(super) fn ask_again(&mut self, ticket: Ticket) {
         self.reply(ticket, Answer::AskLeader { leader: self.config.node, address: self.config.address.clone() });
     }
 
-    /// The answer while the cluster cannot decide anything, with the reason.
+    /// The answer to send while the cluster cannot make decisions. It includes the reason.
     pub(super) fn unavailable(&self) -> Answer {
         Answer::Unavailable { why: self.why_leaderless() }
     }

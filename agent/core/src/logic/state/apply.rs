@@ -42,15 +42,15 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// Answers are remembered, and their text may quote the refused input: limit its length.
+    /// Creates a refusal. Truncates the text, because the state remembers answers, and the text may quote the refused input.
     pub(super) fn refused(code: &'static str, why: String) -> Outcome {
         Outcome::Refused { code, why: bounded(&why, REFUSAL_TEXT_BYTES_MAX) }
     }
 }
 
 impl State {
-    /// Applies the entry at `index`, which a leader of `term` wrote. Returns the index at which the command took effect: for a retry, this
-    /// is the index of the first try.
+    /// Applies the entry at `index`, which was written by the leader of `term`. Returns the index at which the command took effect: for a
+    /// retry, this is the index of the first try.
     pub fn apply(&mut self, index: u64, term: u64, proposal: Proposal) -> (u64, Outcome) {
         if let Some(id) = proposal.request
             && let Some(answered) = self.clients.answer(id)
@@ -66,7 +66,8 @@ impl State {
             return (index, Outcome::refused(BUSY, "too many clients wrote within the last minute; try again".into()));
         }
         self.stamp_ms = self.stamp_ms.max(proposal.stamp_ms);
-        // The fence: a command from an earlier leader's script has no effect.
+        // A script's command carries the term in which the script ran (the fence), so that an earlier leader's script cannot change
+        // anything.
         let outcome = match proposal.fence {
             Some(fence) if fence != term => Outcome::refused("stale", format!("the script ran in term {fence}, this is term {term}")),
             _ => self.carry_out(index, proposal.command),
@@ -201,7 +202,7 @@ impl State {
         }
     }
 
-    /// The settings with these changes.
+    /// Returns the settings that result from applying these changes.
     ///
     /// # Errors
     /// A value is outside its allowed range.
@@ -250,13 +251,13 @@ impl State {
         }
         self.settings = new;
         if !self.sets_dns() {
-            // The cluster no longer manages the DNS records, so it forgets them and leaves them to people.
+            // The cluster no longer manages the DNS records, so it forgets them and leaves them to the administrators.
             self.dns_names = None;
         }
     }
 
     fn notice(&mut self, problems: Posted) -> Outcome {
-        // The address may have been removed while the notice was under way.
+        // The `notify` URL may have been removed while the notice was under way.
         if self.settings.notify.is_some() {
             self.noticed = Some(problems);
         }
@@ -290,8 +291,8 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Outcome::refused("not_found", format!("no node {id}"));
         };
-        // The leader decided only that the node is present. A person may have drained the node since, or ended the drain, so use the
-        // state's record.
+        // The command only says that the node is alive. An administrator may have begun or ended a drain since the proposal, so
+        // `node.drained` decides between `Ready` and `Draining`.
         let state = match state {
             NodeState::Ready | NodeState::Draining if node.drained => NodeState::Draining,
             NodeState::Ready | NodeState::Draining => NodeState::Ready,
@@ -329,7 +330,7 @@ impl State {
                 self.node_state(id, NodeState::Draining, &format!("its tasks move to other nodes{stays}"))
             }
             (NodeState::Draining, false) => self.node_state(id, NodeState::Ready, "takes tasks again"),
-            // The change takes effect when the absent node returns.
+            // If the node is absent, the change takes effect when it returns.
             _ => Outcome::Done,
         }
     }
@@ -338,7 +339,7 @@ impl State {
         let Some(node) = self.nodes.get_mut(&id) else {
             return Outcome::refused("not_found", format!("no node {id}"));
         };
-        // A node that joined with a worker's token cannot become a manager by itself, but a person may promote it.
+        // A node that joined with a worker's token cannot become a manager by itself, but an administrator may promote it.
         if role == Role::Manager {
             node.admitted = Role::Manager;
         }

@@ -1,6 +1,7 @@
-//! Volumes that people gave up. Their data stays on its node for a week, so that a person can bring it back.
+//! Manages given-up volumes, which are volumes that a user has removed or replaced. The data of such a volume stays on its node for a week,
+//! so that the user can restore the volume.
 //!
-//! An import uses the same records: the new volume gets its name only when all data has arrived. So services never see half of the data. If
+//! An import uses the same records. The new volume gets its name only when all data has arrived, so services never see partial data. If
 //! an import is interrupted, its data is deleted like that of any given-up volume.
 
 use super::{State, apply::Outcome, events::bounded};
@@ -50,7 +51,7 @@ impl State {
         volume.ok_or_else(|| Outcome::refused("not_found", format!("no given-up volume has the number {number}")))
     }
 
-    /// Makes the volume of this name a given-up volume. No task may continue to use it, because its data may be deleted.
+    /// Turns the volume `name` into a given-up volume. Stops all tasks that use the volume, because its data may be deleted.
     ///
     /// # Errors
     /// There are too many given-up volumes.
@@ -82,7 +83,7 @@ impl State {
         self.update_service_health();
     }
 
-    /// Brings a given-up volume back. `replace`: do this even if another volume has the same name. That other volume is then given up.
+    /// Restores a given-up volume. If another volume has the same name, `replace` must be set, and that other volume is given up.
     pub(super) fn volume_restore(&mut self, number: u64, replace: bool, import: Option<u64>) -> Outcome {
         let volume = match self.given_up_volume(number) {
             Ok(volume) => volume.clone(),
@@ -154,7 +155,8 @@ impl State {
         Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }
 
-    /// From now on, this data cannot be brought back, and the leader lets the node delete it. `early`: a person does not want to wait.
+    /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
+    /// `early` is true if a user asked for the deletion before the retention time has passed.
     fn volume_delete(&mut self, number: u64, early: bool) -> Outcome {
         match self.given_up_volume(number) {
             Ok(volume) if !early && volume.deleted_ms().is_none_or(|at| self.stamp_ms < at) => {
@@ -169,7 +171,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The node has deleted the data.
+    /// Removes the record of a volume or a repository after its node has deleted the data.
     fn volume_forget(&mut self, number: u64) -> Outcome {
         let Some(volumes) = &mut self.volumes else { return Outcome::Done };
         volumes.repositories.retain(|known, repository| *known != number || !repository.is_over);
@@ -185,7 +187,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Deletes the records of the given-up volumes and the copies on a removed node, because their data is lost with the node.
+    /// Forgets all given-up volumes and copies on a removed node, because their data is lost with the node.
     pub(super) fn forget_given_up_on(&mut self, node: NodeId) {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
@@ -193,12 +195,9 @@ impl State {
         let is_gone = |number: &u64, volume: &mut GivenUpVolume| volume.record.node == node && !volumes.disks.contains_key(number);
         let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
         // A disk outlives the node, so its record stays until the provider has deleted it. But no data can arrive any more.
-        volumes
-            .given_up
-            .values_mut()
-            .filter(|volume| volume.record.node == node)
-            .for_each(|volume| volume.is_over |= volume.import.is_some());
-        // Their copies on other nodes stay: they are now all that is left of the data.
+        let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
+        with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
+        // Keep the copies of these volumes on other nodes: those copies are now all that is left of the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();
             let names = bounded(&names.join(", "), EVENT_TEXT_BYTES_MAX);

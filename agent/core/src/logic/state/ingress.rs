@@ -21,14 +21,15 @@ impl State {
         self.nodes.contains_key(&node) && (is_labelled(&node) || !self.nodes.keys().any(is_labelled))
     }
 
-    /// What the node needs to know to serve public names; empty if the node serves none. `open`: decrypts a secret.
+    /// What the node needs to know to serve public names; empty if the node serves none. `open` decrypts a secret.
     pub fn ingress_of(&self, node: NodeId, open: impl Fn(&SecretName) -> Option<SecretValue>) -> IngressTable {
         if !self.serves_public_names(node) {
             return IngressTable::default();
         }
         let of_service = |(service, public, port): (&str, &Public, u16)| {
             let logins = public.password.as_ref().map(|name| {
-                // A service whose password is not set must not be open to everybody.
+                // If the password's secret is not set, use an empty list of logins. An empty list refuses every visitor, whereas no list
+                // would admit everybody.
                 open(&SecretName::new(Project::of(service), name)).unwrap_or_else(|| SecretValue::new(Vec::new()))
             });
             let target = self.target(service);
@@ -65,7 +66,7 @@ impl State {
         Outcome::Done
     }
 
-    /// For each public service: its full name, its option `public`, and the port that receives the requests.
+    /// For each public service: its full name, its `public` option, and the port that receives the requests.
     pub fn public_services(&self) -> impl Iterator<Item = (&str, &Public, u16)> {
         self.services.values().filter_map(|service| {
             let spec = service.spec();
@@ -101,7 +102,7 @@ impl State {
                 }
             }
         }
-        // If a service brings its own certificate for a host, no other project may use that host. Otherwise one project could replace the
+        // If a service supplies its own certificate for a host, no other project may use that host. Otherwise one project could replace the
         // certificate of another project, or stop its renewal.
         for (name, service) in &known {
             let Some((other, _)) = own.get(name.host.as_str()).filter(|(other, _)| Project::of(other) != Project::of(service)) else {
@@ -110,8 +111,8 @@ impl State {
             let (other, service, host) = (project.short_name(other), project.short_name(service), &name.host);
             return Err(format!("the service `{other}` brings a certificate for {host}, which `{service}` of another project has too"));
         }
-        // A name with `*` must not cover a name of another project. Otherwise that project could get the visitors of the `*` name, and
-        // their cookies, under the certificate of the `*` name.
+        // A name with `*` must not cover a name of another project. Otherwise the other project would receive visitors and cookies that are
+        // meant for the wildcard name, and could serve them under the wildcard's certificate.
         for (wide, owner) in known.iter().filter(|(name, _)| name.host.starts_with("*.")) {
             let is_covered = |name: &PublicName| name.host.split_once('.').is_some_and(|(_, rest)| rest == &wide.host[2..]);
             if let Some((name, service)) =

@@ -10,13 +10,13 @@ use crate::model::{
 
 use std::collections::BTreeMap;
 
-/// The limit for launches per hour counts the launches within this time.
+/// The time window of the hourly launch limit.
 pub(in crate::logic) const HOUR_MS: u64 = 3_600_000;
 /// The minimum number of launches to remember, even if the hourly limit is lower.
 const LAUNCHES_KEPT: usize = 64;
 
 impl State {
-    /// Machines that exist or are being launched, and that should stay.
+    /// Machines that exist or are being launched, and that are not marked for termination.
     pub fn machines(&self) -> impl Iterator<Item = &InstanceRecord> {
         self.instances.values().filter(|i| !i.ended() && i.desired != InstanceDesired::Terminated)
     }
@@ -27,7 +27,7 @@ impl State {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count(), stamp_ms)
     }
 
-    /// Like `launch_obstacle`, but counts one instance less, so that a full cluster can still replace a lost instance.
+    /// Like `launch_obstacle`, but counts one instance fewer, so that a full cluster can still replace a lost instance.
     pub fn replacement_obstacle(&self, stamp_ms: u64) -> Option<String> {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1), stamp_ms)
     }
@@ -51,8 +51,8 @@ impl State {
 
     pub(super) fn launch(&mut self, index: u64, ordinal: u32, parameters: BTreeMap<String, String>) -> Outcome {
         let stamp = self.stamp_ms;
-        // Keep this many launches even if they seem older than an hour. They may only seem so old because the cluster's time jumped ahead,
-        // and then the leader must still count them.
+        // Keep the times of the last `kept` launches even if they seem older than an hour. The cluster's time may have jumped ahead, and
+        // then these launches must still count towards the hourly limit.
         let kept = if self.allows(6) { LAUNCHES_KEPT.max(self.settings.max_launches_per_hour as usize) } else { 0 };
         while self.launches.len() > kept && self.launches.front().is_some_and(|at| at + HOUR_MS <= stamp) {
             self.launches.pop_front();
@@ -101,15 +101,15 @@ impl State {
         if let Some(instance) = self.instances.get_mut(&operation) {
             instance.desired = desired;
         }
-        // The node is lost because its instance was stopped on purpose. Count the time of the loss from now on. Otherwise the plan might
-        // replace the instance instead of starting it.
+        // The instance was stopped on purpose and should now run again, so its node may have been lost for a long time. Restart the count
+        // of how long the node has been lost. Otherwise the plan might replace the instance instead of starting it.
         if let Some(node) = node.filter(|_| wanted_again).and_then(|id| self.nodes.get_mut(&id)) {
             node.since_ms = self.stamp_ms;
         }
         Outcome::Done
     }
 
-    /// Ends a machine because the leader's plan proposed it. If the reason is no longer true, the machine stays.
+    /// Marks a machine for termination, as proposed by the leader's plan. If the reason no longer applies, the machine is kept.
     pub(super) fn instance_end(&mut self, operation: OperationId, why: EndReason) -> Outcome {
         let (machines, desired) = (self.machines().count(), self.desired_nodes as usize);
         let Some(instance) = self.instances.get(&operation).filter(|i| !i.ended()) else {
@@ -181,8 +181,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Records that the provider refused a launch. Because no machine was created, the launch does not count for the hourly limit. If the
-    /// reason is the same as before, no new event is added.
+    /// Records that the provider refused a launch. Because no machine was created, the launch does not count towards the hourly limit. If
+    /// the reason is the same as before, no new event is added.
     fn launch_refused(&mut self, operation: OperationId, name: &str, problem: &str) {
         if !self.allows(6) {
             return self.event("instance.failed", name, problem);
@@ -198,8 +198,8 @@ impl State {
         }
     }
 
-    /// Forgets the oldest ended instance if there are too many. A node whose machine ended needs this record to leave the cluster, so the
-    /// record stays until the node is gone.
+    /// Forgets the oldest ended instance if there are too many. An instance is kept as long as its node is in the cluster, because the
+    /// node's removal depends on the instance's record.
     fn forget_ended(&mut self) {
         let ended = self.instances.values().filter(|i| i.ended() && i.node.is_none_or(|node| !self.nodes.contains_key(&node)));
         let (mut oldest, mut count) = (None, 0);

@@ -1,4 +1,4 @@
-//! Admits nodes that show a valid credential, and removes nodes.
+//! Admits nodes that present a valid credential, and removes nodes.
 
 use super::{State, apply::Outcome};
 use crate::{
@@ -69,12 +69,13 @@ impl State {
         record.expires_ms = self.stamp_ms + ttl_ms;
         let id = record.id.clone();
         self.tokens.insert(id.clone(), record);
-        // The command may contain a hash instead of a key, if it was proposed before the newer kind was allowed.
+        // The command may contain a hash instead of a key, if it was proposed before `KIND_OF_KEYS` was allowed.
         self.keep_only_keys_of_tokens();
         Outcome::TokenCreated { id }
     }
 
-    /// Replaces the hash of each token with the public half of its key pair, once no earlier build has to read the state.
+    /// Replaces each token's hash with the public key derived from it. Does nothing as long as older builds might still need to read the
+    /// state.
     pub(super) fn keep_only_keys_of_tokens(&mut self) {
         if !self.allows(token::KIND_OF_KEYS) {
             return;
@@ -101,8 +102,8 @@ impl State {
             return refused;
         }
         if let Some(known) = self.nodes.get(&joiner.id) {
-            // A node that did not receive the reply may repeat the request with the same key until it is ready. (If its machine has stopped
-            // since, the node is lost.)
+            // The reply may get lost, so a node may repeat its request with the same key until it is ready. The state `Lost` is
+            // accepted, too, because the node's machine may have stopped since the first request.
             let again = known.public_key == joiner.public_key && matches!(known.state, NodeState::Joining | NodeState::Lost);
             return match again {
                 true => Outcome::Joined { node: joiner.id, stamp_ms: known.joined_ms },
@@ -141,7 +142,7 @@ impl State {
             Credential::Launch(operation) => {
                 joiner.instance = self.instances.get(operation).and_then(|i| i.id.clone()).or(joiner.instance);
             }
-            // Only a launch token proves on which machine a node runs.
+            // Only a launch token proves which machine a node runs on.
             Credential::Token(_) if self.allows(6) => joiner.instance = None,
             Credential::Token(_) => {}
         }
@@ -154,8 +155,8 @@ impl State {
         Outcome::Joined { node: id, stamp_ms: self.stamp_ms }
     }
 
-    /// Whether this credential would admit the node now, or the node was admitted already and may ask again. This changes nothing: only
-    /// `join` decides.
+    /// Returns true if this credential would admit the node now, or if the node was already admitted and may repeat its request. This is
+    /// only a check. It does not use up the credential, and `join` makes the final decision.
     pub fn invites(&self, credential: &Credential, node: NodeId, now_ms: u64) -> bool {
         let joins_again = self.nodes.get(&node).is_some_and(|known| matches!(known.state, NodeState::Joining | NodeState::Lost));
         joins_again
@@ -211,7 +212,7 @@ impl State {
         if let Some(instance) = self.instances.values_mut().find(|i| i.node == Some(id)) {
             instance.desired = InstanceDesired::Terminated;
         }
-        // The node stays in the cluster until it has left the Raft group, because the group may need its vote for its own removal.
+        // The node stays in the cluster until it has left the Raft group, because the group may need the node's vote to commit the removal.
         if node.member.is_some() {
             if !node.leaving {
                 node.leaving = true;
@@ -233,10 +234,12 @@ impl State {
     }
 }
 
-/// The labels of a node: those from its token, and the node's own values where the token allows any value.
+/// Returns the labels that a node gets. A label with a fixed value comes from the node's token. If the token allows any value for a label,
+/// the node's own value is used.
 ///
 /// # Errors
-/// The node has a label that its token does not allow. This is refused because placement and the choice of managers trust labels.
+/// The node has a label that its token does not allow. Such a node is refused because task placement and the choice of managers rely on
+/// labels.
 pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Result<BTreeMap<String, String>, String> {
     let is_allowed =
         |(key, value): &(&String, &String)| token.get(*key).is_some_and(|allowed| allowed.as_ref().is_none_or(|allowed| allowed == *value));
@@ -252,7 +255,7 @@ pub(super) fn granted(token: &TokenLabels, own: &BTreeMap<String, String>) -> Re
     Ok(allowed.chain(own.clone()).collect())
 }
 
-/// The name with the first digits of the node's id, for a node whose name is taken.
+/// Appends the first digits of the node's id to the name. Used if another node already has the name.
 pub(super) fn numbered(name: &str, id: NodeId) -> String {
     format!("{name}-{:.4}", id.to_string())
 }

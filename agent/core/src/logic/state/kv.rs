@@ -6,7 +6,7 @@ use crate::model::{
     project::Project,
 };
 
-/// A page of a listing ends when its keys and values have more bytes than this.
+/// A page of a listing ends once its keys and values exceed this many bytes.
 const PAGE_BYTES_MAX: usize = 256 * 1024;
 
 impl State {
@@ -29,7 +29,7 @@ impl State {
         Outcome::Done
     }
 
-    /// Writes a key. The caller has checked that the project exists and that there is room for the value.
+    /// Writes a key. The caller must have checked that the project exists and that there is room for the value.
     pub(super) fn kv_put(&mut self, project: &Project, index: u64, key: String, value: Vec<u8>) {
         self.kv_bytes = self.kv_bytes - self.kv_size(project, &key) + (key.len() + value.len()) as u64;
         self.keys_mut(project).expect("the caller has opened the project").insert(key, KvRecord { value, version: index });
@@ -48,7 +48,8 @@ impl State {
         Outcome::Existed(removed.is_some())
     }
 
-    /// Up to `limit` entries of a project whose key starts with `prefix` and comes after `after`; and whether there are more.
+    /// Returns up to `limit` of the project's entries whose keys start with `prefix` and sort after `after`. The flag says whether there
+    /// are more.
     pub fn kv_page(&self, project: &Project, prefix: &str, after: &str, limit: usize) -> (Vec<(String, Vec<u8>, u64)>, bool) {
         let mut entries = Vec::new();
         let mut bytes = 0;

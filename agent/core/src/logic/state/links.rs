@@ -1,4 +1,5 @@
-//! Links: computes from the state which connections a node must carry (`model/link.rs`).
+//! Computes a node's link table from the state. A link lets a task connect to another service on any node, and the table lists the
+//! connections that the node must forward (`model/link.rs`).
 
 use super::State;
 use crate::model::{
@@ -39,7 +40,7 @@ impl State {
                 table.ingress.push(service.name.clone());
             }
             if here.contains(service.name.as_str()) {
-                // The other nodes forward connections to the service's public ports, and visitors' requests, to the tasks on this node.
+                // The other nodes forward traffic to the tasks here: visitors' requests, and connections to the service's public ports.
                 if published.count() > 0 || is_public {
                     callers.entry(("", &service.name)).or_default();
                 }
@@ -47,7 +48,7 @@ impl State {
                 table.published.extend(published);
             }
         }
-        // Ports that tasks of this node use are not free. If several services want a port, the first one gets it.
+        // Skip the ports that this node's own tasks occupy. If several services want a port, the first one gets it.
         let of_tasks = wanted().filter(|task| task.node == node).filter_map(|task| self.spec_of(task));
         let mut used: BTreeSet<u16> =
             of_tasks.flat_map(|spec| &spec.ports).filter(|port| !port.udp).filter_map(|port| port.public).collect();
@@ -65,15 +66,15 @@ impl State {
         table
     }
 
-    /// The nodes that may connect to tasks of this node, and their addresses. `table`: the links of this node.
+    /// The ids and addresses of the nodes that may connect to this node's tasks. `table` is this node's link table.
     pub fn nodes_calling(&self, node: NodeId, table: &LinkTable) -> BTreeMap<NodeId, String> {
-        // A caller with an empty service name means visitors, and any node may forward their connections.
+        // A caller with an empty service name stands for visitors, whose connections any node may forward.
         let may_call = |other: &NodeId| table.callers.iter().any(|caller| caller.service.is_empty() || caller.nodes.contains(other));
         let others = self.nodes.values().filter(|other| other.id != node && may_call(&other.id));
         others.map(|other| (other.id, other.address.clone())).collect()
     }
 
-    /// Where connections to the service lead now.
+    /// Returns the current destinations for connections to the service.
     pub fn target(&self, service: &str) -> Target {
         let spec = self.services.get(service).map(ServiceRecord::spec);
         let ports = spec.into_iter().flat_map(|spec| &spec.ports);
@@ -81,14 +82,14 @@ impl State {
         let visited = spec.filter(|spec| spec.public.is_some()).and_then(|spec| self.first_port(spec));
         let answering = |is_wanted| self.tasks_of(service).filter(move |task| task.wanted == is_wanted);
         let mut endpoints: Vec<Endpoint> = answering(true).filter_map(|task| self.endpoint(task)).collect();
-        // A new task may run already but not listen yet. Until then, visitors reach the tasks that it replaces.
+        // A new task may be running but not listening yet. Until it listens, visitors are sent to the tasks that it replaces.
         if visited.is_some_and(|port| !endpoints.iter().any(|endpoint| endpoint.ports.contains_key(&port))) {
             endpoints.extend(answering(false).filter_map(|task| self.endpoint(task)));
         }
         Target { endpoints, external: spec.and_then(|spec| spec.external.clone()), public_ports: published.chain(visited).collect() }
     }
 
-    /// `None`: the task takes no connections.
+    /// Returns the address and the ports of a task, or `None` if the task accepts no connections.
     fn endpoint(&self, task: &TaskRecord) -> Option<Endpoint> {
         let node = self.nodes.get(&task.node).filter(|node| task.still_answers(Some(node.state)))?;
         let declared = self.spec_of(task)?.ports.iter().filter(|port| !port.udp);

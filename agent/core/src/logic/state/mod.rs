@@ -84,7 +84,8 @@ pub struct State {
     /// The CA's certificate, DER.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub ca: Vec<u8>,
-    /// Each recovery from a lost majority raises this number, so that operations from before and after it never have the same id.
+    /// How many times the cluster has been recovered after losing a majority of its managers. It is part of each operation id, so that
+    /// operations from before and after a recovery never have the same id.
     #[n(3)]
     pub epoch: u32,
     #[n(4)]
@@ -103,7 +104,7 @@ pub struct State {
     pub instances: BTreeMap<OperationId, InstanceRecord>,
     #[n(10)]
     pub next_ordinal: u32,
-    /// Time stamps of recent launches: the limit for launches per hour counts them.
+    /// Time stamps of recent launches, for enforcing the hourly launch limit.
     #[n(11)]
     pub launches: VecDeque<u64>,
     #[n(12)]
@@ -166,7 +167,7 @@ pub struct State {
     /// All projects except the first one (kind 6); `None` if there are no others.
     #[n(46)]
     pub projects: Option<BTreeMap<Project, ProjectRecord>>,
-    /// The users of services; `None` until kind 7 is allowed.
+    /// The Unix users that services run as; `None` until kind 7 is allowed.
     #[n(47)]
     pub users: Option<ServiceUsers>,
     /// `None` until the first volume is created (kind 7).
@@ -175,7 +176,7 @@ pub struct State {
     /// The secrets of all projects (kind 7); `None` if there are none.
     #[n(61)]
     pub secrets: Option<BTreeMap<SecretName, SecretRecord>>,
-    /// The images that people have pushed, by their full names (kind 7); `None` if there are none.
+    /// The images that users have pushed, by their full names (kind 7); `None` if there are none.
     #[n(62)]
     pub images: Option<BTreeMap<String, PushedImage>>,
     /// The open problems that were posted to the address in `settings.notify` (kind 7). `None`: nothing was posted there yet.
@@ -285,12 +286,13 @@ impl State {
         self.instances.values().find(|i| i.node == Some(node))
     }
 
-    /// Whether the node was removed, or its machine ends or has ended. Such a node leaves the Raft group first, then the cluster.
+    /// Whether the node is being removed, or its machine is being terminated or has ended. Such a node leaves the Raft group first, then
+    /// the cluster.
     pub fn is_leaving(&self, node: &NodeRecord) -> bool {
         node.leaving || self.instance_of(node.id).is_some_and(|i| i.desired == InstanceDesired::Terminated || i.ended())
     }
 
-    /// Marks the seats of the group's members as used. Called after each applied membership entry.
+    /// Sets `seated` for each node whose seat is in the Raft group. Called after each applied membership entry.
     pub fn seats_taken(&mut self, is_member: impl Fn(MemberId) -> bool) {
         for node in self.nodes.values_mut() {
             node.seated |= node.member.is_some_and(&is_member);

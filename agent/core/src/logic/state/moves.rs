@@ -1,8 +1,8 @@
 //! Moves volumes to another node without losing a write.
 //!
-//! The steps are those of [`MoveStep`]. Once the last copy begins, the state places no task that uses the volumes. At the end, one log
-//! entry gives the names of the old volumes to the new ones. Until this entry the old volumes are untouched, so a move that fails only has
-//! to be forgotten.
+//! The steps are those of [`MoveStep`]. Once the last copy begins, no task that uses the volumes can be placed. At the end, one log
+//! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
+//! rollback.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -13,7 +13,7 @@ use crate::model::{
     volume::{GivenUpVolume, VolumeRecord},
 };
 
-/// A move is given up when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
+/// A move is cancelled when one step has failed this many times. The waits between the attempts are long enough for a node to restart.
 const FAILURES_MAX: u32 = 6;
 
 impl State {
@@ -21,14 +21,15 @@ impl State {
         self.volumes.as_ref()?.moving.as_deref()
     }
 
-    /// Why no task with this spec may start now, if one of its volumes moves.
+    /// If one of the spec's volumes is being moved, returns the reason why its tasks cannot start yet.
     pub fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
         let Some(moving) = self.moving().filter(|moving| moving.step != MoveStep::Early) else { return self.waits_for_disk(spec) };
         let moves = spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"));
         moves.or_else(|| self.waits_for_disk(spec))
     }
 
-    /// This volume and all others on its node that services use together with it, in the order of their names.
+    /// Returns this volume, and all other volumes on the same node that are tied to it because services use them together. The list is
+    /// sorted by name.
     pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
         let names = self.used_together(name);
         self.volumes().filter(|(name, volume)| names.contains(name) && volume.node == node).collect()
@@ -77,7 +78,7 @@ impl State {
         Outcome::Done
     }
 
-    /// The current move, but only if its next part uses this repository.
+    /// The current move, but only if the next volume to transfer (`next_part`) uses this repository.
     fn move_at(&mut self, repository: u64) -> Option<&mut Move> {
         let moving = self.volumes.as_mut()?.moving.as_deref_mut();
         moving.filter(|moving| moving.next_part().is_some_and(|part| part.repository == repository))
@@ -123,7 +124,7 @@ impl State {
         if is_final || moving.failures >= FAILURES_MAX { self.end_move(why) } else { Outcome::Done }
     }
 
-    /// Ends the move if its volumes or its new node have changed.
+    /// Cancels the move if the set of volumes has changed, the destination node is leaving, or the data there was deleted.
     pub(super) fn check_move(&mut self) {
         let Some(moving) = self.moving() else { return };
         let present = moving.parts.first().map(|first| self.used_with(&first.name, moving.from)).unwrap_or_default();
@@ -148,8 +149,8 @@ impl State {
         Outcome::Done
     }
 
-    /// Ends the move after a recovery. Log entries that were lost with the majority may have completed or cancelled the move. So either
-    /// node may have the newest data, and both nodes keep their data.
+    /// Ends the move after a recovery. The move may have been completed or cancelled by log entries that only the lost managers had. Either
+    /// node may therefore have the newest data, so both nodes keep their data.
     pub(super) fn recover_move(&mut self) {
         for part in self.take_move().into_iter().flat_map(|moving| moving.parts) {
             self.volumes.get_or_insert_default().given_up.entry(part.new).and_modify(|new| (new.import, new.stays) = (None, true));
@@ -158,7 +159,7 @@ impl State {
         }
     }
 
-    /// Removes the record of the move, and lets the new node delete its repositories.
+    /// Removes the record of the move, and marks the move's temporary repositories for deletion.
     fn take_move(&mut self) -> Option<Box<Move>> {
         let moving = self.volumes.as_mut()?.moving.take()?;
         moving.parts.iter().for_each(|part| self.end_copies_of(part.new));

@@ -1,14 +1,14 @@
 //! Where the state stores each project's script and keys.
 //!
-//! The script and the keys of the first project are fields of the state itself, as before a cluster could have several projects. So while
-//! there is only one project, the state has the same encoding as before.
+//! The script and the keys of the first project are fields of the state itself, because earlier releases had only one project and stored
+//! them there. As long as there is only one project, the state therefore has the same encoding as in those releases.
 
 use super::{KvRecord, State, apply::Outcome};
 use crate::model::{command::ProjectChange, limits::PROJECTS_MAX, project::Project, script::ScriptRecord};
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
 
-/// The data of a project other than the first. Its services are stored together with all others, under their full names.
+/// The data of a project other than the first. Its services are stored together with those of all other projects, under their full names.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ProjectRecord {
     #[n(0)]
@@ -18,7 +18,7 @@ pub struct ProjectRecord {
 }
 
 impl State {
-    /// The first project, then the others by name.
+    /// Iterates over all projects: the first project, and then the others sorted by name.
     pub fn projects(&self) -> impl Iterator<Item = &Project> {
         static FIRST: Project = Project::FIRST;
         std::iter::once(&FIRST).chain(self.projects.iter().flat_map(BTreeMap::keys))

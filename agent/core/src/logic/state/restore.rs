@@ -1,7 +1,8 @@
-//! The backup of a whole cluster, and how a new cluster takes its content (`disco backup`, `disco restore`).
+//! Defines the backup of a whole cluster, and restores a backup into a new cluster (`disco backup`, `disco restore`).
 //!
-//! The new cluster keeps its own id, CA, node and machine. So neither cluster recognizes the nodes and machines of the other. The new
-//! cluster takes what people have put into the old one: services, scripts, keys, secrets, certificates, and the records of volumes.
+//! The new cluster keeps its own id, CA, node and machine. As a result, neither the old nor the new cluster recognizes the other's nodes
+//! and machines. The new cluster takes over the user data of the old cluster: services, scripts, keys, secrets, certificates, and the
+//! records of volumes.
 
 use super::State;
 use crate::{
@@ -22,27 +23,28 @@ use crate::{
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Stored in `ScriptRecord::digest` if making the backup changed the project's services. The next declaration of the same modules then
-/// counts as a repetition, so that it does not undo what people have changed by hand.
+/// A placeholder for `ScriptRecord::digest`. Making a backup can change the specs of a project's services (see `forget_first_contents`),
+/// and then the real digest of the project's declaration is unknown. With this placeholder, the next declaration from the same modules is
+/// treated as unchanged. Otherwise that declaration would be applied again, and would undo changes that users have made by hand.
 pub(super) const UNKNOWN_DIGEST: u64 = 0;
 
 /// The content of a backup file, before its encryption.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ClusterBackup {
-    /// The log index of the state. Keys and modules have indexes as their versions, so the new log must begin after this index.
+    /// The log index of the state. Keys and modules use log indexes as their versions, so the new log must begin after this index.
     #[n(0)]
     pub index: u64,
     /// When the backup was made, in milliseconds since 1970.
     #[n(1)]
     pub at_ms: u64,
-    /// `Keyring::secrets_key`: it decrypts the secrets, and the passwords of the volumes' copies are derived from it.
+    /// The value of `Keyring::secrets_key`. It decrypts the secrets. The passwords for the volumes' copies are also derived from it.
     #[n(2)]
     pub secrets_key: SecretValue,
     #[n(3)]
     pub state: State,
 }
 
-/// The backup from which a cluster was made.
+/// The backup from which a cluster was restored.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Origin {
     #[n(0)]
@@ -50,7 +52,7 @@ pub struct Origin {
     /// See [`ClusterBackup::index`].
     #[n(1)]
     pub index: u64,
-    /// No task is placed before this many nodes are ready. Otherwise all tasks would begin on the first node, and stay there.
+    /// No task is placed until this many nodes are ready. Otherwise all tasks would start on the first node and stay there.
     #[n(2)]
     pub awaited_nodes: u32,
 }
@@ -64,7 +66,7 @@ impl ClusterBackup {
     /// Decodes a backup, and checks that this build can use all of it.
     ///
     /// # Errors
-    /// The reason, as text for people.
+    /// The reason, as text for the user.
     pub fn read(bytes: &[u8]) -> Result<ClusterBackup, String> {
         let backup: ClusterBackup =
             codec::decode(bytes).map_err(|_| "it has no backup of a cluster, or one of a newer release of Disco")?;
@@ -93,8 +95,8 @@ fn outlives_cluster(copies: &Repository) -> bool {
 }
 
 impl State {
-    /// Removes the initial files from the mounts of volumes that exist already. Such a volume does not need the files again. They are not
-    /// in the backup, so tasks would otherwise wait for them.
+    /// For each volume that already exists, removes the reference to its initial files from the mounts. Such a volume does not need the
+    /// files again. The files are not in the backup, so tasks that still referred to them would wait for ever.
     fn forget_first_contents(&mut self) {
         let mut changed = BTreeSet::new();
         for service in self.services.values_mut() {
@@ -117,7 +119,7 @@ impl State {
         self.origin.as_ref().is_some_and(|origin| (origin.cluster, origin.index) == (backup.state.cluster, backup.index))
     }
 
-    /// Why a backup cannot be restored into this cluster. `None`: it is new, and has one node.
+    /// Why a backup cannot be restored into this cluster. `None` if the cluster is new and has only one node.
     pub fn why_not_new(&self) -> Option<&'static str> {
         let has_volumes = self.volumes().next().is_some() || self.given_up_volumes().next().is_some();
         if self.origin.is_some() {
@@ -135,7 +137,8 @@ impl State {
     /// Restores a backup into this state. Gives a new seat to `me`, the only node, and returns the seat. `nodes`: see
     /// [`Origin::awaited_nodes`].
     ///
-    /// The code names every field of the state, so that a new field does not compile before its author has decided whether to restore it.
+    /// The code lists every field of the state on purpose. If a field is added, this function fails to compile until the author decides
+    /// whether to restore the field.
     pub fn restore(&mut self, me: NodeId, backup: ClusterBackup, nodes: u32) -> MemberId {
         #[rustfmt::skip]
         let State {
@@ -169,12 +172,13 @@ impl State {
         for (number, task) in unfinished {
             self.give_up_run(&task.service, number, task.node);
         }
-        // The terms of the old cluster mean nothing in this one.
+        // The Raft terms of the old cluster mean nothing in this one.
         let others = self.projects.iter_mut().flat_map(BTreeMap::values_mut).map(|project| &mut project.script);
         others.chain([&mut self.script]).for_each(|script| script.led_term = 0);
     }
 
-    /// Each volume stays on its old node, which is not in this cluster. So its services wait for the data, and never get an empty volume.
+    /// Keeps each volume assigned to its old node, although that node is not in this cluster. This makes the volume's services wait until
+    /// the data is restored, so they never start with an empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
         // The disks belong to the old cluster, which may still use them.
@@ -191,7 +195,7 @@ impl State {
         self.forget_unused_copies();
     }
 
-    /// Forgets each repository that came from an earlier cluster, once its volume is gone. Their files stay in the bucket.
+    /// Forgets each repository that came from an earlier cluster, once its volume is gone. The repository's files stay in the bucket.
     pub(super) fn forget_unused_copies(&mut self) {
         let Some(volumes) = self.volumes.as_mut().filter(|_| self.origin.is_some()) else { return };
         volumes.repositories.retain(|number, copies| {
@@ -201,8 +205,8 @@ impl State {
         });
     }
 
-    /// Ends the wait for nodes if enough are ready. Waits for at most `wanted` nodes, because a person who scales down does not want to
-    /// wait for more.
+    /// Ends the wait for nodes if enough are ready. Also lowers the number of awaited nodes to `wanted`, because a user who scales down
+    /// does not want to wait for more.
     pub(super) fn count_awaited_nodes(&mut self, wanted: u32) {
         let ready = self.nodes.values().filter(|node| node.state == NodeState::Ready).count() as u32;
         if let Some(Origin { awaited_nodes, .. }) = &mut self.origin {

@@ -1,9 +1,9 @@
-//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a person gives up the
-//! data.
+//! Volumes: which node has which data. A node with data is not removed, and its machine is not terminated, until a user removes (gives up)
+//! the volumes.
 //!
 //! A volume is created when the first task that needs it is placed, and it stays on that node. The state itself refuses to remove a node
-//! that has volumes, or to end its machine. So no plan, script or older leader can lose data by mistake. A person gives up a volume with
-//! `VolumeChange::Remove`.
+//! that has volumes, or to end its machine. This ensures that no plan, script or older leader can lose data by mistake. A user gives up a
+//! volume with `VolumeChange::Remove`.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -19,7 +19,8 @@ use std::collections::{BTreeMap, BTreeSet};
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Volumes {
-    /// The volumes by their full names. A folder of the node is stored under its path.
+    /// The volumes by their full names. If a service writes to a plain folder of the node, that folder is listed here under its absolute
+    /// path.
     #[n(0)]
     pub by_name: BTreeMap<String, VolumeRecord>,
     /// The number of the newest volume; the first one is 1.
@@ -29,7 +30,8 @@ pub struct Volumes {
     #[n(2)]
     #[cbor(default)]
     pub given_up: BTreeMap<u64, GivenUpVolume>,
-    /// The folders with copies, by their numbers. Repositories and volumes share one sequence of numbers.
+    /// The repositories (folders that hold the copies of a volume), by their numbers. Repositories and volumes share one sequence of
+    /// numbers.
     #[n(3)]
     #[cbor(default)]
     pub repositories: BTreeMap<u64, Repository>,
@@ -37,7 +39,8 @@ pub struct Volumes {
     #[n(4)]
     #[cbor(default)]
     pub zones: BTreeMap<NodeId, String>,
-    /// The move in progress. There is only one at a time, because a second move could delay the first while its services are stopped.
+    /// The move in progress. Only one move runs at a time, because a second one could slow it down and prolong the downtime of the affected
+    /// services.
     #[n(5)]
     pub moving: Option<Box<Move>>,
     /// The disks of volumes, including given-up ones, by the volumes' numbers.
@@ -60,7 +63,7 @@ impl State {
         self.volumes().filter(move |(_, volume)| volume.node == node && self.disk(volume.number).is_none()).map(|(name, _)| name)
     }
 
-    /// The services that use the volume: with their newest version, or with an older one that still has tasks.
+    /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
     pub fn users_of_volume<'a>(&'a self, volume: &'a str) -> impl Iterator<Item = &'a str> {
         let uses = move |spec: &ServiceSpec| spec.data().any(|name| name == volume);
         let still_uses =
@@ -73,8 +76,8 @@ impl State {
         spec.data().map(|name| self.volume(name).map_or(0, |volume| volume.number)).collect()
     }
 
-    /// Why this node and its machine must stay: it has volumes, an old volume that was replaced by a copy, or the newest copy of a volume
-    /// whose own node is lost. `None`: it has none of these.
+    /// Returns the reason why this node and its machine must not be removed, or `None` if the node holds no needed data. Needed data is a
+    /// volume, an old volume that was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
         let aside = aside.filter(|old| self.disk(old.record.number).is_none());
@@ -89,18 +92,19 @@ impl State {
         Some(format!("{name} has {are} {}", bounded(&volumes.join(", "), EVENT_TEXT_BYTES_MAX)))
     }
 
-    /// `keeps_data` of each machine that has volumes.
+    /// The result of `keeps_data` for each machine that has volumes.
     pub fn machines_with_data(&self) -> impl Iterator<Item = String> {
         self.machines().filter_map(|machine| self.keeps_data(machine.node?))
     }
 
-    /// Describes a volume for people, like `data (used by db)`.
+    /// Describes a volume for the user, like `data (used by db)`.
     fn volume_text(&self, name: &str) -> String {
         let users: Vec<&str> = self.users_of_volume(name).collect();
         if users.is_empty() { format!("{name} (not used)") } else { format!("{name} (used by {})", users.join(", ")) }
     }
 
-    /// Refuses to remove a node, or to end its machine, as long as it has volumes. `disco destroy` is an exception: it gives up all data.
+    /// Refuses to remove a node, or to end its machine, as long as the node has volumes. `disco destroy` is an exception: it gives up all
+    /// data.
     pub(super) fn check_data(&self, node: NodeId) -> Result<(), Outcome> {
         match self.keeps_data(node).filter(|_| !self.destroying) {
             Some(why) => Err(Outcome::refused("has_volumes", format!("{why}; `disco volume rm` gives up a volume and its data"))),
@@ -108,7 +112,7 @@ impl State {
         }
     }
 
-    /// Creates the volumes that a task needs on its node, unless they exist.
+    /// Creates the task's volumes on `node`, unless they already exist.
     ///
     /// # Errors
     /// One of them is on another node, there are too many, or the node cannot take their disks.
@@ -144,8 +148,8 @@ impl State {
         Ok(())
     }
 
-    /// A person gives up a volume. `used`: do this even if services use the volume; they then restart with an empty one. See `given_up` for
-    /// what happens to the data.
+    /// Gives up a volume at a user's request. If `used` is set, does so even if services use the volume. These services then restart with
+    /// an empty volume. See `given_up` for what happens to the data.
     pub(super) fn volume_remove(&mut self, name: &str, used: bool) -> Outcome {
         if self.volume(name).is_none() {
             return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));

@@ -1,4 +1,4 @@
-//! Cron expressions, as crontab(5) has them: minute, hour, day of the month, month, day of the week.
+//! Cron expressions, as defined in crontab(5): minute, hour, day of the month, month, day of the week.
 
 use crate::model::units::civil;
 use alloc::{format, string::String, vec::Vec};
@@ -15,14 +15,14 @@ pub struct Cron {
     days: u64,
     months: u64,
     weekdays: u64,
-    /// Both the day of the month and the day of the week are restricted. Then a day needs to match only one of them.
+    /// True if both the day of the month and the day of the week are restricted. A day then needs to match only one of the two.
     is_either: bool,
     is_hourly: bool,
 }
 
 impl Cron {
     /// # Errors
-    /// The wrong part, as text for people.
+    /// The expression is invalid. The message for the user names the wrong part.
     pub fn parse(text: &str) -> Result<Cron, String> {
         let fields: Vec<&str> = text.split_whitespace().collect();
         let [minute, hour, day, month, weekday] = fields[..] else {
@@ -48,7 +48,7 @@ impl Cron {
         self.is_hourly
     }
 
-    /// Whether the expression matches this minute. `minute`: minutes since 1970, as the local clock shows it.
+    /// Whether the expression matches this minute. `minute` counts the minutes since 1970 in local time.
     pub fn matches(&self, minute: i64) -> bool {
         let in_day = minute.rem_euclid(MINUTES_A_DAY);
         has(self.minutes, in_day % MINUTES_AN_HOUR)
@@ -56,7 +56,7 @@ impl Cron {
             && self.is_on(minute.div_euclid(MINUTES_A_DAY))
     }
 
-    /// Whether the expression may match a minute of this day. `day`: days since 1970.
+    /// Whether the expression can match any minute on this day. `day` counts the days since 1970.
     pub fn is_on(&self, day: i64) -> bool {
         let (_, month, day_of_month) = civil(day);
         // 1970-01-01 was a Thursday.
@@ -69,7 +69,7 @@ fn has(set: u64, number: i64) -> bool {
     set >> number & 1 == 1
 }
 
-/// Reads a field like `1,10-20/5`. `names`: words that may replace the numbers, beginning with the word for `min`.
+/// Reads a field like `1,10-20/5`. `names` lists the words that may be used instead of numbers; the first one stands for `min`.
 fn set(what: &str, text: &str, (min, max): (u32, u32), names: &[&str]) -> Result<u64, String> {
     let wrong = |part: &str| format!("the {what} `{part}` is not from {min} to {max}, a range, or a list of them");
     let number = |word: &str| {

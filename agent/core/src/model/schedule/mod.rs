@@ -1,8 +1,8 @@
 //! When a service with a schedule runs: the times of a cron expression, in a time zone.
 //!
-//! The clock's changes in spring and autumn do not lose or repeat a run. If the clock is set forward past a scheduled time, the run begins
-//! when the clock changes. If a time of day comes twice, the run begins at the first one. A schedule whose hour is `*` means "each hour"
-//! and not a time of day, so it follows the real hours. Debian's cron does the same.
+//! No run is lost or repeated when daylight saving time begins or ends. If the clock is set forward past a scheduled time, the run begins
+//! when the clock changes. If a time of day occurs twice, the run begins at the first occurrence. A schedule whose hour is `*` means "each
+//! hour" and not a time of day, so it runs in every real hour, including an hour that is repeated. Debian's cron does the same.
 
 mod cron;
 mod zone;
@@ -16,12 +16,12 @@ use minicbor::{Decode, Encode};
 
 const MINUTE_MS: u64 = 60_000;
 const MINUTES_A_DAY: i64 = 1_440;
-/// February 29th may be missing for eight years, as from 2096 to 2104.
+/// The search covers nine years, because two leap days can be eight years apart, as in 2096 and 2104.
 const DAYS_SEARCHED: i64 = 9 * 366;
 /// Summer time never changes a clock by more than this.
 const CHANGE_MINUTES_MAX: i64 = 180;
 
-/// As cluster.js declares it.
+/// A schedule as declared in cluster.js.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Schedule {
     /// Five fields, like `0 3 * * *`.
@@ -35,8 +35,8 @@ pub struct Schedule {
     pub overlap: bool,
 }
 
-/// A time zone by its name, and the rule for its clocks when the service was declared. With the rule in the state, each leader computes the
-/// same times, although its machine may have other time zone data or none.
+/// A time zone's name, and the rule for its UTC offsets as it was when the service was declared. With the rule in the state, each
+/// leader computes the same times, even if its machine has other time zone data or none.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DeclaredZone {
     #[n(0)]
@@ -55,16 +55,16 @@ impl fmt::Display for Schedule {
 
 impl Schedule {
     /// # Errors
-    /// Which part of the schedule is wrong, as text for people.
+    /// Returns a message for the user that says which part of the schedule is wrong.
     pub fn check(&self) -> Result<(), String> {
         let times = self.times()?;
         match times.after(0) {
             Some(_) => Ok(()),
-            None => Err(format!("`{}` never comes, because no such day exists", self.cron)),
+            None => Err(format!("`{}` never matches, because no such day exists", self.cron)),
         }
     }
 
-    /// The first time after `after_ms`. `None`: the schedule is invalid, which `check` refuses.
+    /// The first scheduled time after `after_ms`. Returns `None` for an invalid schedule, that is, one that `check` refuses.
     pub fn next(&self, after_ms: u64) -> Option<u64> {
         self.times().ok()?.after(after_ms)
     }
@@ -96,7 +96,7 @@ impl Times {
         None
     }
 
-    /// `minute`: since 1970, in UTC.
+    /// Whether a run is due at `minute`, which counts the minutes since 1970 in UTC.
     fn is_due(&self, minute: i64) -> bool {
         let (ahead, before) = (self.zone.minutes_ahead(minute), self.zone.minutes_ahead(minute - 1));
         let matches = |local| self.cron.matches(local);
@@ -108,18 +108,20 @@ impl Times {
     }
 }
 
-/// How many ended runs of a service are kept, with their tasks and logs.
+/// How many finished runs of a service are kept, with their tasks and logs.
 pub const RUNS_KEPT: usize = 5;
-/// How many runs of a service may go on at the same time, with `overlap`.
+/// How many runs of a service may be in progress at once if `overlap` is set.
 pub const RUNS_AT_ONCE_MAX: usize = 10;
 
-/// How many past times are remembered, so that no time gets a second run: one hour of a schedule that runs each minute.
+/// How many past scheduled times are remembered, so that none of them runs twice. This covers one hour of a schedule that runs every
+/// minute.
 const PAST_MAX: usize = 60;
 
 /// What the state knows about the runs of a service with a schedule.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Runs {
-    /// The next time. It stays until a run for it begins or is left out, so it may have passed. `None`: the leader has to compute it.
+    /// The time of the next run. It changes only when that run begins or is skipped, so it may be in the past. `None`: the leader has to
+    /// compute it.
     #[n(0)]
     pub next_ms: Option<u64>,
     /// Oldest first.
@@ -161,7 +163,7 @@ impl Runs {
         self.newest.iter().any(|run| run.task == task)
     }
 
-    /// The first time after `now_ms` that has had no run.
+    /// The first scheduled time after `now_ms` that has not had a run yet.
     pub fn next_after(&self, now_ms: u64, schedule: &Schedule) -> Option<u64> {
         let next = |at: &u64| schedule.next(*at);
         core::iter::successors(next(&now_ms), next).find(|time| !self.past.contains(time))
@@ -186,7 +188,7 @@ impl Runs {
         }
     }
 
-    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for people.
+    /// Looks at the newest run that has ended. If it failed, returns its time and the reason, as text for the user.
     pub fn failure(&self) -> Option<String> {
         let (due_ms, end) = self.newest.iter().rev().find_map(|run| Some((run.due_ms, run.ended.as_ref()?)))?;
         end.failure.as_ref().map(|why| format!("the run of {} failed: {why}", utc(due_ms)))
@@ -208,7 +210,7 @@ mod tests {
 
     /// 2026-03-28 00:00 UTC, one day before the clocks of Berlin are set forward.
     const SPRING: u64 = 1_774_656_000_000;
-    /// 2026-10-24 00:00 UTC, one day before they are set back.
+    /// 2026-10-24 00:00 UTC, one day before the clocks of Berlin are set back.
     const AUTUMN: u64 = 1_792_800_000_000;
     const BERLIN: &str = "CET-1CEST,M3.5.0,M10.5.0/3";
 
@@ -259,7 +261,7 @@ mod tests {
             ("*/0 * * * *", "the minute `*/0`"),
             ("* * * foo *", "the month `foo`"),
             ("* * 0 * *", "the day of the month `0` is not from 1 to 31"),
-            ("0 0 31 2 *", "never comes"),
+            ("0 0 31 2 *", "never matches"),
         ];
         for (cron, expected) in table {
             let error = Schedule { cron: cron.into(), zone: None, overlap: false }.check().expect_err(cron);

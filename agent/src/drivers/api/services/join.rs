@@ -1,9 +1,10 @@
-//! The `Join` service. It requires no client certificate, unlike the other gRPC services. So `throttle` limits how much work its callers
-//! can cause.
+//! The `Join` service. It requires no client certificate, unlike the other gRPC services. Because any client can call it, the module
+//! `throttle` limits how much work the callers can cause.
 //!
-//! The joining node proves that it holds a token: it signs the TLS session of its connection to this manager.
+//! To prove that it holds a join token, the joining node uses the token to sign the TLS session between itself and this manager.
 //!
-//! The token is checked before any limit that all callers share. So callers with guessed tokens cannot block a node with a valid one.
+//! Some rate limits are shared by all callers. These limits apply only after the token has turned out to be wrong, so callers that guess
+//! tokens cannot block a node that has a valid token.
 
 use crate::{
     drivers::{
@@ -33,7 +34,7 @@ use proto::{
 use std::{sync::Arc, time::Instant};
 use tonic::{Code, Request, Response, Status};
 
-/// The secret of every valid token is at most this long.
+/// The maximum length of a token's secret.
 const SECRET_BYTES_MAX: usize = 256;
 
 pub struct JoinService(pub Arc<Api>);
@@ -50,7 +51,8 @@ impl Join for JoinService {
         let request = request.into_inner();
         let _refusal = match self.0.is_invited(&request, &session).await {
             true => {
-                // The caller has a valid token: mark its connection, so that the server does not close it in favour of unknown callers.
+                // The caller has a valid token. Mark its connection as trusted, so that the server does not close the connection to make
+                // room for unknown callers.
                 if let Some(standing) = standing {
                     standing.set(true);
                 }
@@ -65,7 +67,8 @@ impl Join for JoinService {
             Ok(Reply::Join(reply)) => Ok(Response::new(reply)),
             Ok(_) => Err(wrong_reply()),
             Err(refusal) => {
-                // This error is a failure of our cluster, not a wrong token: answer without the delay.
+                // Delay the refusal of a wrong token. The two codes below mean that the cluster itself has failed, so they are returned at
+                // once.
                 if !matches!(refusal.code(), Code::Unavailable | Code::ResourceExhausted) {
                     async_io::Timer::after(REFUSAL_DELAY + REFUSAL_DELAY.mul_f32(pki::random_fraction())).await;
                 }
@@ -76,16 +79,16 @@ impl Join for JoinService {
 }
 
 impl Api {
-    /// Whether this manager's own copy of the state accepts the joining node. An outdated copy does no harm, because the leader checks the
-    /// token again.
+    /// Whether the node may join, according to this manager's own copy of the state. An outdated copy does no harm, because the leader
+    /// checks the token again.
     async fn is_invited(&self, request: &v1::JoinRequest, session: &[u8]) -> bool {
         let Ok(Ask::Join { token, node }) = self.joining(request.clone(), session) else { return false };
         let answer = self.replica.ask(Principal::Joiner, Ask::Invited { token, node: node.id }).await;
         matches!(answer, Answer::Written { .. })
     }
 
-    /// Parses a join request. The CSR must be signed by the key that it contains, and the node's id is derived from that
-    /// key. `session` identifies the TLS connection for which the joining node signed the request.
+    /// Parses a join request. The certificate signing request (CSR) must be signed by the key that it contains, and the node's id is
+    /// derived from that key. `session` identifies the TLS connection for which the joining node signed the request.
     pub fn joining(&self, request: v1::JoinRequest, session: &[u8]) -> Result<Ask, Status> {
         let (token, request) = match request.signed {
             Some(signed) => self.check_signed(signed, session)?,
@@ -102,7 +105,7 @@ impl Api {
             ("labels", request.labels.len(), LABELS_MAX),
         ];
         if let Some((field, size, bound)) = bounded.into_iter().find(|(_, size, bound)| size > bound) {
-            return Err(refuse("invalid", format!("`{field}` has {size}, but at most {bound} are allowed")));
+            return Err(refuse("invalid", format!("the length of `{field}` is {size}, but the limit is {bound}")));
         }
         let public_key = pki::check_csr(&request.csr).map_err(signing_error)?;
         let node = Joiner {
@@ -119,15 +122,15 @@ impl Api {
         Ok(Ask::Join { token, node })
     }
 
-    /// Returns the token that signed this request, and the signed request.
+    /// Verifies the signature. Returns the token that was used for signing, and the decoded request.
     fn check_signed(&self, signed: v1::SignedJoin, session: &[u8]) -> Result<(ShownToken, v1::JoinRequest), Status> {
         let invalid = |why: &str| refuse("invalid", why);
         let session = session.try_into().map_err(|_| invalid("a signed join request must come over TCP, not over a Unix socket"))?;
         let v1::TokenProof { key, signature, launch } = signed.proof.ok_or_else(|| invalid("`proof` is missing"))?;
         let proof = TokenProof { shown: ShownToken { key: TokenKey(key), launch, sent: false }, signature };
         let purpose = Purpose::Join { session: &session, request: &signed.request };
-        // A wrong signature may just mean that the client signed the request for an earlier connection, which broke. So answer `stale`,
-        // which lets the client try again.
+        // A wrong signature might just mean that the client signed the request for an earlier connection that has since broken. So answer
+        // `stale`, which lets the client try again.
         let token = proof
             .check(&self.trust.authorities(), purpose)
             .ok_or_else(|| refuse("stale", "the request is not signed for this connection"))?;
@@ -135,7 +138,7 @@ impl Api {
         Ok((token, request))
     }
 
-    /// The reply for a node that the replicated state has admitted.
+    /// Builds the reply, with a new certificate, for a node that the replicated state has admitted.
     pub fn certify(&self, admission: Admission) -> Result<v1::JoinReply, Status> {
         let certificate = self.trust.certify(&admission).map_err(signing_error)?;
         Ok(v1::JoinReply {

@@ -1,8 +1,8 @@
-//! Log lines of a service's tasks: those of this node, and those of all nodes merged by time.
+//! Streams the log lines of a service's tasks, either from this node alone or from all nodes. Lines from several nodes are merged by time.
 //!
 //! To merge, we compare the next line of each node, and return the oldest. A node without new lines must not block the others. So if a node
-//! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, a line in the
-//! output says so: the other nodes' lines are still useful.
+//! sends nothing for a moment, we leave it out of the comparison until it sends a line again. If a node cannot be reached, the merge adds a
+//! line about that failure to the output and continues, because the other nodes' lines are still useful.
 
 use super::requests;
 use crate::{
@@ -31,14 +31,14 @@ use tonic::Status;
 pub type Replies<T> = Pin<Box<dyn Stream<Item = Result<T, Status>> + Send>>;
 pub type Lines = Replies<v1::LogLine>;
 
-/// How long to wait for a node that sends nothing, while lines of other nodes are ready.
+/// How long to wait for a silent node when lines from other nodes are ready.
 const SILENCE: Duration = Duration::from_millis(300);
-/// How often to check whether more nodes run tasks of the service, and whether the reader is still authorized.
+/// How often to check whether the service now has tasks on additional nodes, and whether the reader is still authorized.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// How many lines of one node may wait for the merge.
+/// How many lines from one node may be queued for the merge.
 const AHEAD: usize = 16;
 
-/// This node's own lines.
+/// Returns the log lines of the tasks on this node.
 ///
 /// # Errors
 /// `busy`: too many streams. `internal`: a log file cannot be read.
@@ -72,10 +72,10 @@ pub async fn here(api: &Arc<Api>, request: &v1::LogsRequest) -> Result<Lines, St
     Ok(Box::pin(lines))
 }
 
-/// A log reader that works on a helper thread, and the lines it has read ahead.
+/// A log reader that runs on a helper thread, and the lines it has read ahead.
 struct Reading {
     logs: Arc<Logs>,
-    /// `None` while the helper thread uses it, and after a read failed.
+    /// `None` while the helper thread uses the reader, and after a read failed.
     reader: Option<Reader>,
     read: VecDeque<Line>,
     follower: Follower,
@@ -118,11 +118,11 @@ impl Reading {
     }
 }
 
-/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, merges the visitors' requests instead,
-/// from all nodes that accept visitors.
+/// Merges the log lines from all nodes that run a task of the service. If `request.requests` is set, instead merges the request logs of all
+/// nodes that accept visitors.
 ///
 /// # Errors
-/// The service does not exist, or the cluster did not say which nodes run its tasks.
+/// The service does not exist, or the query for the nodes that run its tasks has failed.
 pub async fn merged(api: Arc<Api>, principal: Principal, request: v1::LogsRequest) -> Result<Lines, Status> {
     let nodes = nodes_of(&api, &principal, &request).await?;
     let mut merge = Merge { api, principal, request, known: BTreeSet::new(), sources: Sources::default(), looked: Instant::now() };
@@ -221,9 +221,9 @@ struct Sources(Vec<Source>);
 struct Source {
     lines: Receiver<v1::LogLine>,
     head: Option<v1::LogLine>,
-    /// This node sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
+    /// This source sent no line within `SILENCE`, while lines of other nodes were ready. So the merge does not wait for it now.
     silent: bool,
-    /// Dropping the source cancels this task.
+    /// The async task that fills `lines`. Dropping the source cancels it.
     _carrier: Option<smol::Task<()>>,
 }
 
@@ -232,7 +232,8 @@ impl Sources {
         self.0.push(Source { lines, head: None, silent: false, _carrier: carrier });
     }
 
-    /// The earliest line of all nodes. `None`: every source has ended and `follow` is false. Dropping the future loses no line.
+    /// Returns the earliest line of all nodes. Returns `None` if every source has ended and `follow` is false. Dropping the future loses no
+    /// line.
     async fn next(&mut self, follow: bool) -> Option<v1::LogLine> {
         loop {
             self.0.retain_mut(Source::take_in);
@@ -249,8 +250,8 @@ impl Sources {
         }
     }
 
-    /// Waits until one of the sources without a pending line gets one. If `others_wait` is set, gives up after `SILENCE` and marks those
-    /// sources as silent.
+    /// Waits until a line arrives at any source that has no pending line. `others_wait` means that lines of other sources are ready. In
+    /// that case, waits at most `SILENCE`. On timeout, every source that still has no line is marked as silent.
     async fn wait(&mut self, others_wait: bool) {
         let silence = async {
             if !others_wait {
@@ -277,7 +278,7 @@ impl Sources {
 }
 
 impl Source {
-    /// Takes the next line, if there is one. `false`: the stream has ended.
+    /// Moves the next line into `head`, if `head` is empty and a line has arrived. Returns `false` if the stream has ended.
     fn take_in(&mut self) -> bool {
         if self.head.is_none() {
             match self.lines.try_recv() {
@@ -303,7 +304,7 @@ async fn copy_lines(api: Arc<Api>, node: NodeId, address: String, name: String, 
             match lines.next().await {
                 // An older release does not support `--requests`, and sends the tasks' output instead.
                 Some(Ok(line)) if wants_requests && line.request.is_none() => {
-                    break refuse("unavailable", "the node has an older release, which remembers no requests");
+                    break refuse("unavailable", "the node has an older release, which does not record requests");
                 }
                 Some(Ok(line)) => {
                     if out.send(line).await.is_err() {
@@ -362,7 +363,7 @@ mod tests {
         let before = Instant::now();
         for lines in &mut both {
             while block_on(lines.next()).expect("the last message is the refusal").is_ok() {
-                assert!(before.elapsed() < CHECK_INTERVAL * 100, "the stream did not end");
+                assert!(before.elapsed() < CHECK_INTERVAL * 100, "the stream should have ended by now");
             }
             assert!(block_on(lines.next()).is_none());
         }
@@ -380,12 +381,12 @@ mod tests {
         for at_ms in [5, 6] {
             assert_eq!(block_on(sources.next(true)), Some(line(at_ms)));
         }
-        assert!(before.elapsed() >= SILENCE, "the merge did not wait for the silent node: {:?}", before.elapsed());
+        assert!(before.elapsed() >= SILENCE, "the merge should wait for the silent node, but took only {:?}", before.elapsed());
         silent.try_send(line(1)).expect("the queue has space");
-        assert_eq!(block_on(sources.next(true)), Some(line(1)), "a node that sends a line again is merged again");
+        assert_eq!(block_on(sources.next(true)), Some(line(1)), "a silent node should rejoin the merge when it sends a line");
         drop((silent, out));
         assert_eq!(block_on(sources.next(true)), Some(line(7)));
-        assert_eq!(block_on(poll_once(sources.next(true))), None, "more nodes may come");
+        assert_eq!(block_on(poll_once(sources.next(true))), None, "the merge should keep waiting, because more nodes may be added");
         assert_eq!(block_on(sources.next(false)), None);
     }
 }

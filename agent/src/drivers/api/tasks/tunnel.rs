@@ -1,4 +1,4 @@
-//! `disco forward`: carries a connection from a person's machine to a port of a task.
+//! `disco forward`: carries a connection from the user's machine to a port of a task.
 
 use super::{
     exec::{Found, explain, find},
@@ -23,13 +23,13 @@ use tonic::{Status, Streaming};
 
 pub type Pieces = Replies<v1::TunnelPiece>;
 
-/// Bytes in one message.
+/// The maximum number of data bytes in one message.
 const PIECE: usize = 16 * 1024;
 
-/// Serves a person's request. The task may run on any node.
+/// Serves a user's request. The task can be on any node.
 ///
 /// # Errors
-/// No such task runs, its node cannot be reached, or it does not accept the connection.
+/// No such task is running, the task's node cannot be reached, or the task does not accept the connection.
 pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     let Found { task, node, address, unreachable } = find(api, principal, &start.task).await?;
@@ -43,10 +43,10 @@ pub async fn anywhere(api: &Arc<Api>, principal: Principal, mut input: Streaming
     Ok(Box::pin(keeping(place, output)))
 }
 
-/// Serves a manager's request. The task must run on this node.
+/// Serves a manager's request. The task must be running on this node.
 ///
 /// # Errors
-/// The task does not run here, or does not accept the connection.
+/// The task is not running on this node, or does not accept the connection.
 pub async fn here(api: &Arc<Api>, mut input: Streaming<v1::TunnelPiece>) -> Result<Pieces, Status> {
     let start = start_of(&mut input).await?;
     connect(api, &start, input).await
@@ -66,7 +66,7 @@ fn place(api: &Api) -> Result<SemaphoreGuardArc, Status> {
 /// The part of a connection that reads from the task.
 struct Reading {
     task: Arc<Async<TcpStream>>,
-    /// Ends when the person's side of the connection is gone.
+    /// The async task that writes the user's data to the connection. It ends when the user's side of the connection is closed.
     writing: smol::Task<()>,
     has_ended: bool,
     _place: SemaphoreGuardArc,
@@ -90,13 +90,13 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
                 break;
             }
         }
-        // This also ends `Reading`. The call fails if the task has closed the connection already.
+        // This also ends `Reading`. Ignore the error: `shutdown` fails if the task has closed the connection already.
         let _ = to.get_ref().shutdown(Shutdown::Both);
     });
     let reading = Reading { task, writing, has_ended: false, _place: place };
     Ok(Box::pin(stream::unfold(reading, |mut reading| async move {
         if reading.has_ended {
-            // The person's side may still send data. The end of this stream would cancel `writing`, so wait for it.
+            // The user may still send data. Ending this stream would cancel `writing`, so wait until `writing` has finished.
             (&mut reading.writing).await;
             return None;
         }

@@ -1,4 +1,5 @@
-//! How much memory and processor time each node and each task uses, and how many connections each link has.
+//! Reports how much memory and processor time each node and each task uses. Also reports the number of connections on each link (a link
+//! lets one service connect to another).
 
 use crate::drivers::api::Api;
 use crate::drivers::{helpers, ingress, links::LinkFacts, machine, room, runner::wire::TaskUsage, wire::refusal::refuse};
@@ -7,7 +8,7 @@ use proto::v1;
 use std::{path::Path, sync::Arc, time::Duration};
 use tonic::Status;
 
-/// The reply leaves out nodes that take longer than this to answer.
+/// If a node takes longer than this to answer, the reply contains no usage data for it.
 const NODE_MAX: Duration = Duration::from_secs(3);
 
 /// Asks all nodes at the same time.
@@ -40,7 +41,7 @@ pub async fn everywhere(api: &Arc<Api>) -> Result<v1::UsageReply, Status> {
 }
 
 /// # Errors
-/// The process that runs tasks does not answer.
+/// The runner does not answer.
 pub async fn here(api: &Api) -> Result<v1::NodeUsage, Status> {
     let usage = api.runner.usage().await.map_err(|error| refuse("unavailable", error.to_string()))?;
     let links = api.links.facts().await.map_err(|error| refuse("unavailable", error.to_string()))?;
@@ -78,7 +79,7 @@ fn link(facts: LinkFacts) -> v1::LinkUsage {
     }
 }
 
-/// Memory and processor time of the whole machine, and the size of the disk that holds this folder.
+/// Returns the whole machine's memory and processor time, and the size of the disk that holds this folder.
 fn of_machine(folder: &Path) -> v1::NodeUsage {
     let (disk, disk_free) = room::size(folder).unwrap_or_default();
     let (memory, machine::Busy { cpus, busy_us }) = (machine::memory(), machine::busy());

@@ -51,7 +51,7 @@ impl AwsProvider {
 
     fn attach_disk(&self, id: &str, at: &Attachment) -> Result<DiskAnswer, ProviderError> {
         let Some(disk) = self.disks(Filter::new("volume-id", [id]))?.pop() else {
-            return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` goes on with a copy")));
+            return Ok(DiskAnswer::Waits(format!("EC2 does not list {id}; if it was deleted, `disco volume restore` restores a copy")));
         };
         Ok(match (place_of(&disk), state_of(&disk)) {
             (Some(place), _) if place != *at => DiskAnswer::Changed(DiskChange::Found(place)),

@@ -1,9 +1,10 @@
 //! The `aws` provider: an instance is an EC2 machine, which we recognize by its tags.
 //!
-//! A launch is one RunInstances call with the operation as client token: if the call is repeated, EC2 answers with the same
-//! instance. Before the call we look for the instance by its tag, so that an operation whose instance has ended is not
-//! launched again. We trust only tags in our own namespace, and never touch anything without such tags. Credentials come from
-//! the places where Amazon's own tools look for them, never from the configuration.
+//! Each launch has a unique id, called its operation. A launch is one RunInstances call with the operation as its client token (EC2's
+//! idempotency key). So if the call is repeated, EC2 answers with the same instance. Before the call, we search for an instance that is
+//! tagged with the operation. If that instance has already been terminated, we do not launch it again. We trust only tags in our own
+//! namespace, and never touch anything without such tags. Credentials never come from the configuration. We look for them in the same
+//! places as Amazon's own tools.
 
 mod disks;
 mod error;
@@ -43,8 +44,8 @@ pub mod parameter {
     pub const ROOT_DEVICE: &str = "root_device";
     /// Size of the root disk in GiB; if missing, the disk is as large as the image.
     pub const DISK: &str = "disk_gib";
-    /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). EC2
-    /// refuses a known token with changed parameters.
+    /// Becomes part of the client token when the same operation is launched again with other parameters (on demand instead of spot). This
+    /// is needed because EC2 refuses a known token with changed parameters.
     pub const LAUNCH_ATTEMPT: &str = "attempt";
     /// The user to log in as on machines of this image.
     pub const USER: &str = "user";
@@ -134,7 +135,7 @@ impl AwsProvider {
                 Some(instance) => launched(operation, instance),
                 None => Err(ProviderError::Answer { what: "EC2 launched no instance and gave no reason".into() }),
             },
-            // The token was used with other parameters: the instance exists, but the first search did not show it yet.
+            // The client token was already used with different parameters: the instance exists, but the first search did not show it yet.
             Err(error) if error.code() == Some(&sigv4_ec2::ErrorCode::IdempotentParameterMismatch) => match self.find(operation)? {
                 Some(found) => launched(operation, &found),
                 None => Err(aws_error("launch an instance", error)),
@@ -143,7 +144,7 @@ impl AwsProvider {
         }
     }
 
-    /// Why an instance of ours ended, in EC2's words; `None` if it has not ended, or EC2 does not show it.
+    /// Returns EC2's reason for terminating one of our instances. Returns `None` if the instance has not ended or EC2 does not list it.
     pub fn why_ended(&self, id: &str) -> Result<Option<String>, ProviderError> {
         match self.instance_of_cluster(id) {
             Ok(found) if found.state.is_gone() => Ok(Some(found.state_reason.unwrap_or_else(|| "EC2 does not say why".into()))),
@@ -152,7 +153,8 @@ impl AwsProvider {
         }
     }
 
-    /// `None` if EC2 does not answer: the next call asks again.
+    /// Returns the memory of an instance type in bytes, and caches it. Returns `None` if EC2 does not answer, in which case the next call
+    /// asks again.
     fn memory_of(&self, kind: &str) -> Option<u64> {
         let mut known = self.memory_by_type.as_ref()?.lock().expect("no code that holds this lock can panic");
         if let Some(bytes) = known.get(kind) {
@@ -198,7 +200,7 @@ fn state(state: &Ec2State) -> InstanceState {
         Ec2State::Running => InstanceState::Running,
         Ec2State::Stopping => InstanceState::Stopping,
         Ec2State::Stopped => InstanceState::Stopped,
-        // A machine that shuts down never comes back.
+        // In EC2, `ShuttingDown` means that the machine is being terminated, so it never comes back.
         Ec2State::ShuttingDown | Ec2State::Terminated => InstanceState::Terminated,
         _ => InstanceState::Pending,
     }

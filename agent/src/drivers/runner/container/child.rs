@@ -1,7 +1,7 @@
-//! `discod __container`: a child of the runner that becomes a program in a container.
+//! `discod __container`: a child of the runner that sets up a container and then executes a program in it.
 //!
-//! It begins in new namespaces and builds the container around itself, or it enters a container that exists. It has only one thread.
-//! For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
+//! The child either starts in new namespaces and builds the container from the inside, or enters an existing container. It has only one
+//! thread. For `Errand::Relay` and `Errand::Try`, it does the work itself and executes no other program.
 
 use super::{
     channel::{self, Errand},
@@ -27,7 +27,7 @@ use std::{
     process::{ExitCode, exit},
 };
 
-/// The namespaces of a container that a process can enter itself. The PID namespace is missing, because entering it affects only the
+/// The namespaces of a container that a process can enter itself. The PID namespace is left out, because entering it affects only the
 /// process's children.
 const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::MOUNT)
@@ -35,14 +35,14 @@ const ALL: ThreadNameSpaceType = ThreadNameSpaceType::CONTROL_GROUP
     .union(ThreadNameSpaceType::INTER_PROCESS_COMMUNICATION)
     .union(ThreadNameSpaceType::HOST_NAME_AND_NIS_DOMAIN_NAME);
 
-/// `descriptor`: the number of the connection to the runner.
+/// `descriptor`: the file descriptor number of the connection to the runner.
 pub fn main(descriptor: Option<OsString>) -> ExitCode {
     let number = descriptor.and_then(|number| number.to_str()?.parse().ok());
     let Some(control) = number.and_then(syscall::take_descriptor).map(UnixStream::from) else {
         eprintln!("error: only `discod runner` can use this command");
         return ExitCode::from(2);
     };
-    // Otherwise `ps` would show the number of a descriptor as the name.
+    // This process was executed through a file descriptor, so by default `ps` would show that descriptor's number as the process name.
     let _ = set_name(c"disco-container");
     // If no errand arrives, the runner has died.
     let Ok(errand) = channel::receive(&control) else { return ExitCode::FAILURE };
@@ -54,18 +54,20 @@ pub fn main(descriptor: Option<OsString>) -> ExitCode {
         Errand::Try(folder) => attempt(&folder).map(|()| exit(0)),
     };
     let Err(why) = done;
-    // The runner listens only for a few seconds. After that, write to the standard error, which is the task's log.
+    // The runner waits only a few seconds for an error message. If it has stopped waiting, write to the standard error, which goes to
+    // the task's log.
     if (&control).write_all(why.as_bytes()).is_err() {
         eprintln!("disco: {why}");
     }
     ExitCode::from(127)
 }
 
-/// Enters the container and forks. On success, only the child returns; the parent, which is the process that the runner knows, waits for
-/// it. Without the rights of root, a process must be in the container's user namespace before it may enter the other namespaces.
+/// Enters the container and forks. On success, this function returns only in the forked process. The original process, which the runner
+/// tracks, waits until the forked process exits. Without the rights of root, a process must be in the container's user namespace before it
+/// may enter the other namespaces.
 fn enter_as_user(first: u32) -> Result<(), String> {
     enter(first, ThreadNameSpaceType::USER | ThreadNameSpaceType::PROCESS_ID)?;
-    // Inside the container, its first process has the number 1, but this process still uses the numbers of the node.
+    // Inside the container, its first process has pid 1, but this process still sees the node's pids.
     let container = i32::try_from(first).ok().and_then(Pid::from_raw).ok_or("the container has no process")?;
     let container = pidfd_open(container, PidfdFlags::empty()).map_err(cannot("find the container"))?;
     if let Fork::Parent { child } = syscall::fork().map_err(cannot("start a process"))? {
@@ -86,7 +88,8 @@ fn build(plan: &Plan, control: &UnixStream) -> Result<Infallible, String> {
     root::build(&plan.root, &plan.process.cwd)?;
     let null = File::open("/dev/null").map_err(cannot("open /dev/null"))?;
     syscall::replace_stdio(null.as_fd(), 0).map_err(cannot("replace its input"))?;
-    // Wait for the runner's byte. If the connection closes instead, the runner died before the task had a record.
+    // Wait for the byte with which the runner lets the program start. If the connection closes instead, the runner died before the task had
+    // a record.
     if (&*control).read_exact(&mut [0]).is_err() {
         exit(1);
     }

@@ -26,10 +26,11 @@ use std::{
     path::Path,
 };
 
-/// A longer /etc/passwd or /etc/group is not read.
+/// The size limit for the image's /etc/passwd and /etc/group.
 const USERS_BYTES_MAX: u64 = 1 << 20;
 
-/// No process has this number (proc(5), pid_max). With it, the init process waits for no program, and only reaps orphaned processes.
+/// No process can have this pid (proc(5), pid_max). If the init process is given this pid as its child, it never sees that child exit, and
+/// only reaps orphaned processes.
 const NO_CHILD: u32 = i32::MAX.cast_unsigned();
 
 /// Returns only if something fails.
@@ -60,13 +61,13 @@ fn confine(process: &Process) -> Result<Who, String> {
     set_limits(process)?;
     drop_capabilities(process.capabilities).map_err(cannot("give up its capabilities"))?;
     if !process.privileged {
-        // This needs CAP_SYS_ADMIN, so do it before the user changes.
+        // This needs CAP_SYS_ADMIN, so do it before switching to the program's user.
         filter_calls(&seccomp::filter(process.capabilities)).map_err(cannot("filter its system calls"))?;
     }
     chdir(&*process.cwd).map_err(cannot(format!("enter {}", process.cwd)))?;
     let (uid, gid) = (Uid::from_raw(who.uid), Gid::from_raw(who.gid));
     if isatty(io::stdin()) {
-        // Programs open their terminal again by its name.
+        // Make the user the terminal's owner, because some programs reopen their terminal by its path.
         let _ = fchown(io::stdin(), Some(uid), None);
     }
     let groups: Vec<Gid> = who.groups.iter().map(|group| Gid::from_raw(*group)).collect();
@@ -94,7 +95,8 @@ fn set_limits(process: &Process) -> Result<(), String> {
     Ok(())
 }
 
-/// At execve(2), root gets what the bounding set has, and every other user gets nothing.
+/// Removes all capabilities except `kept` from the bounding set. This is sufficient because after execve(2), root has exactly the
+/// capabilities of the bounding set, and every other user has none.
 fn drop_capabilities(kept: u64) -> Result<(), Errno> {
     for number in 0..u64::BITS {
         let one = CapabilitySet::from_bits_retain(1 << number);
@@ -107,7 +109,7 @@ fn drop_capabilities(kept: u64) -> Result<(), Errno> {
     set_capabilities(None, CapabilitySets { inheritable: CapabilitySet::empty(), ..capabilities(None)? })
 }
 
-/// Looks for the program as a shell does, inside the image. Returns only if it cannot run.
+/// Looks up the program inside the image, as a shell would, and executes it. Returns only if that fails.
 fn run(process: &Process, who: &Who) -> String {
     let mut environment = process.environment.clone();
     if !environment.iter().any(|variable| variable.starts_with("HOME=")) {
@@ -129,9 +131,9 @@ fn run(process: &Process, who: &Who) -> String {
         match error.kind() {
             ErrorKind::NotFound if !Path::new(&*shown).exists() => {}
             ErrorKind::NotFound => {
-                return format!("cannot run {shown}: the program that its first line names, or its loader, is not in the image");
+                return format!("cannot run {shown}: the interpreter named in its first line, or its loader, is not in the image");
             }
-            // Like a shell, try the next folder, which may have a file of that name that can run.
+            // Like a shell, try the next folder, which may have an executable file of that name.
             ErrorKind::PermissionDenied => failed = failed.or(Some(format!("cannot run {shown}: user {} may not execute it", who.uid))),
             _ if error.raw_os_error() == Some(Errno::NOEXEC.raw_os_error()) => {
                 return format!(

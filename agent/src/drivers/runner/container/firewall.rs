@@ -1,7 +1,8 @@
 //! Lets containers through the node's firewall.
 //!
-//! Docker, ufw and firewalld refuse packets that a machine forwards. A rule in a table of our own cannot change that: a packet has to pass
-//! every table. So we add two rules to their chain, as Docker does, and remove them with the container.
+//! Docker, ufw and firewalld set up rules that drop forwarded packets, which includes the traffic of our containers. An accept rule in our
+//! own nftables table would not help, because a packet must be accepted by every table. So we add two rules to the firewall's own chain, as
+//! Docker does, and remove these rules when the container ends.
 
 use super::{
     expressions::{self as nft, Rule},
@@ -19,13 +20,13 @@ struct Chain {
 }
 
 impl Chain {
-    /// Whether a program that we know manages this chain: iptables, which Docker and ufw use, or firewalld.
+    /// Whether this chain is managed by a known program: iptables, which Docker and ufw use, or firewalld.
     fn is_known(&self) -> bool {
         self.name == "FORWARD" && self.table == "filter" || self.table == "firewalld"
     }
 }
 
-/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for people if a
+/// Adds rules that accept the packets of a container's interface, and marks the rules with `comment`. Returns a hint for the user if a
 /// firewall may still refuse the packets.
 pub fn let_through(interface: &str, comment: &str) -> Option<String> {
     let (known, others): (Vec<Chain>, Vec<Chain>) = all().into_iter().filter(|chain| chain.refuses).partition(Chain::is_known);
@@ -37,7 +38,7 @@ pub fn let_through(interface: &str, comment: &str) -> Option<String> {
             log::warn!("cannot add a rule to the chain {} of the table {}: {error}", chain.name, chain.table);
         }
     }
-    // People may have added a rule already.
+    // Give no hint for a chain that mentions `disco`, because the administrator has probably added a rule for our interfaces already.
     let names_us = |chain: &&Chain| {
         let rules = nft::all_rules(chain.family, &chain.table, &chain.name).unwrap_or_default();
         rules.iter().any(|rule| rule.windows(5).any(|part| part == b"disco"))
@@ -79,7 +80,7 @@ fn read(chain: &[u8]) -> Option<Chain> {
     let hook = attributes(value(4)?).into_iter().find(|(kind, _)| *kind == 1)?.1;
     let drops = value(5).is_some_and(|policy| policy == [0; 4]);
     let forwards = [nft::IPV4, nft::IPV6, INET].contains(&family) && kind == "filter" && hook == nft::FORWARD.to_be_bytes();
-    // firewalld refuses by its last rule, not by the policy of its chain.
+    // firewalld refuses packets with the chain's last rule, not with the chain's policy.
     let refuses = drops || table == "firewalld";
     forwards.then_some(Chain { family, table, name, refuses })
 }

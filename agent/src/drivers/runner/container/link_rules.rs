@@ -1,12 +1,13 @@
 //! Redirects a container's links to the process `discod links`, using rules in the container's own network namespace.
 //!
-//! The names of a container's links stand for loopback addresses (`link_address`). A connection to such an address goes to one socket, at
-//! which `discod links` accepts it. That process asks the kernel for the address and port that the program wanted. So a link works for any
-//! port, and does not disturb a program in the container that listens on the same port.
+//! A link lets a container connect to another service by name. The name of each link resolves to a loopback address (`link_address`).
+//! Connections to any of these addresses are redirected to a single socket, on which `discod links` accepts them. That process then asks
+//! the kernel for the connection's original destination address and port. So a link works for any port, and does not conflict with a
+//! program in the container that listens on the same port.
 //!
-//! If no task behind the link listens on a port, the kernel refuses the connection. Otherwise start scripts that wait for a port, like
-//! `until nc -z db 5432`, would continue too early. The kernel does not answer at all while `discod links` is not running, or has not yet
-//! reported which ports are open. The program then tries again after a second instead of giving up.
+//! The kernel refuses a connection if no task behind the link listens on the requested port. Otherwise start scripts that wait for a port,
+//! like `until nc -z db 5432`, would continue too early. While `discod links` is not running, or has not yet reported which ports are open,
+//! the rules drop the connection's packets instead. TCP then retransmits after a second, so the program waits instead of failing.
 
 use super::{
     expressions::{self as nft, IPV4, Rule},
@@ -26,25 +27,26 @@ use std::{
 
 const TABLE: &str = "disco-links";
 const OPEN: &str = "open";
-/// The socket at which the connections of all links of a container arrive. Its address is not among the addresses of the links, which start
-/// with 127.80.
+/// The socket that receives the connections for all of a container's links. Its address is not among the addresses of the links, which
+/// start with 127.80.
 const SOCKET: SocketAddrV4 = SocketAddrV4::new(Ipv4Addr::new(127, 81, 0, 1), 1);
-/// How many connections may wait until `discod links` accepts them.
+/// How many connections may be queued for `discod links` to accept.
 const WAITING_MAX: i32 = 256;
 
-/// Makes the rules, from inside the network namespace.
+/// Creates the rules. Call this from inside the container's network namespace.
 ///
 /// # Errors
 /// As netlink(7).
 pub fn make() -> io::Result<()> {
     let lead = Rule::new(IPV4).transport_is(6).destination_and_port().among(OPEN).redirect((*SOCKET.ip()).into(), SOCKET.port());
-    // Without this rule, a link that is not open would reach a program of the container that listens on the same port.
+    // Drop connections to link ports that are not open. Otherwise such a connection would reach a program in the container that listens on
+    // the same port.
     let shut = to_links().drop();
     let mut changes = vec![nft::table(IPV4, TABLE), nft::set_of_ports(TABLE, OPEN)];
     changes.extend(nft::chain(IPV4, TABLE, "lead", "nat", nft::OUTPUT, -100, None, vec![lead]));
     changes.extend(nft::chain(IPV4, TABLE, "shut", "filter", nft::OUTPUT, 0, None, vec![shut]));
-    // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. Only such a
-    // reset has the sequence number 0 (RFC 9293, 3.5.2).
+    // If no process listens on the socket, the kernel answers with a reset. Drop that reset, so that the program tries again. The rule
+    // recognizes that reset by its sequence number 0, which no other reset has (RFC 9293, 3.5.2).
     let missing = Rule::new(IPV4).transport_is(6).source().is(&SOCKET.ip().octets()).source_port().is(&SOCKET.port().to_be_bytes());
     let missing = missing.sequence_number().is(&[0; 4]).drop();
     changes.extend(nft::chain(IPV4, TABLE, "missing", "filter", nft::OUTPUT, 0, None, vec![missing]));
@@ -55,14 +57,14 @@ fn to_links() -> Rule {
     Rule::new(IPV4).destination().masked([255, 255, 0, 0]).is(&[127, 80, 0, 0])
 }
 
-/// Lets the container connect to these addresses and ports of its links, and to no others. `pid`: a process of the container. With
-/// `listen`, returns the socket at which the connections arrive.
+/// Lets the container connect to these addresses and ports of its links, and to no others. `pid`: a process of the container. If `listen`
+/// is set, returns the socket at which the connections arrive.
 ///
 /// # Errors
 /// The container has ended, or as netlink(7).
 pub fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option<OwnedFd>> {
     in_network_of(pid, || {
-        // The rules must not lead connections to a socket that does not exist yet.
+        // Create the socket first, so that the rules never redirect connections to a socket that does not exist yet.
         let socket = if listen { Some(listener()?) } else { None };
         let mut changes = nft::replace_ports(TABLE, OPEN, ports);
         changes.extend(nft::only_rule(IPV4, TABLE, "shut", to_links().refuse()));
@@ -74,15 +76,15 @@ pub fn open(pid: u32, ports: &[SocketAddrV4], listen: bool) -> io::Result<Option
 fn in_network_of<T: Send>(pid: u32, work: impl FnOnce() -> io::Result<T> + Send) -> io::Result<T> {
     let network = File::open(format!("/proc/{pid}/ns/net"))?;
     let work = || {
-        // This changes only this thread, which ends afterwards.
+        // Only this thread enters the namespace, and the thread ends afterwards.
         move_into_link_name_space(network.as_fd(), Some(LinkNameSpaceType::Network))?;
         work()
     };
     thread::scope(|scope| scope.spawn(work).join()).unwrap_or_else(|_| Err(io::Error::other("cannot enter the container's network")))
 }
 
-/// The addresses and TCP ports on which programs listen in the network of this process (sock_diag(7)). This is twenty times as fast as
-/// reading /proc/PID/net/tcp.
+/// The addresses and TCP ports on which programs listen in the network namespace of process `pid` (sock_diag(7)). This is twenty times as
+/// fast as reading /proc/PID/net/tcp.
 ///
 /// # Errors
 /// The process has ended, or this process is not root.
@@ -96,7 +98,7 @@ pub fn listening(pid: u32) -> io::Result<Vec<SocketAddr>> {
             let request = [&[family, TCP, 0, 0][..], &LISTEN.to_ne_bytes(), &[0; 48]].concat();
             netlink::list(SOCK_DIAG, Message::new(BY_FAMILY, 0, Attributes::after(&request)))
         };
-        // A kernel without IPv6 has only the first kind.
+        // Ignore an error for IPv6 (family 10), because the kernel may not support IPv6.
         let sockets = [of_family(2)?, of_family(10).unwrap_or_default()].concat();
         Ok(sockets.iter().filter_map(|socket| address_of(socket)).collect())
     })

@@ -1,7 +1,7 @@
 //! The filter for a container's system calls.
 //!
-//! Docker's profile allows some 350 calls by name. This filter refuses the others, so it is much shorter. A call that is newer than this
-//! list does not exist for the container (ENOSYS), and libraries then use an older one.
+//! Docker's seccomp profile lists about 350 allowed calls. This filter lists the forbidden calls instead, so it is much shorter. System
+//! calls that were added to Linux after this list was written fail with ENOSYS, and libraries then fall back to older calls.
 
 use super::capabilities::bit;
 use crate::drivers::syscall::Instruction;
@@ -61,10 +61,10 @@ const REFUSED: [(c_long, u32, &str); 50] = [
     (SYS_get_mempolicy, 275, "SYS_NICE"),
     (SYS_pidfd_getfd, 438, "SYS_PTRACE"),
 ];
-/// A placeholder for the number of a call that 32-bit programs do not have.
+/// A placeholder for the 32-bit number, if a call does not exist for 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const NONE: u32 = u32::MAX;
-/// Refused calls that other architectures do not have, or for which libc has no constant there.
+/// Refused calls that are specific to x86_64: on other architectures, either the call or its libc constant does not exist.
 #[cfg(target_arch = "x86_64")]
 const REFUSED_HERE: [(c_long, u32, &str); 6] = [
     (SYS_ioperm, 101, "SYS_RAWIO"),
@@ -76,7 +76,7 @@ const REFUSED_HERE: [(c_long, u32, &str); 6] = [
 ];
 #[cfg(not(target_arch = "x86_64"))]
 const REFUSED_HERE: [(c_long, u32, &str); 0] = [];
-/// Calls that only 32-bit programs have: older forms of umount, stime, clock_settime and clock_adjtime, and vm86.
+/// Calls that only 32-bit programs have: the old umount, stime, variants of clock_settime and clock_adjtime, and vm86.
 const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404, "SYS_TIME"), (405, "SYS_TIME"), (113, ""), (166, "")];
 
 /// The machine's name in `seccomp_data.arch` (AUDIT_ARCH_*, linux/audit.h).
@@ -84,16 +84,16 @@ const REFUSED_32: [(u32, &str); 6] = [(22, "SYS_ADMIN"), (25, "SYS_TIME"), (404,
 const MACHINE: u32 = 0xC000_003E;
 #[cfg(target_arch = "aarch64")]
 const MACHINE: u32 = 0xC000_00B7;
-/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64 there is
-/// none.
+/// The 32-bit architecture whose programs this machine can also run, and the number of clone(2) on that architecture. On arm64, the filter
+/// allows no 32-bit programs.
 #[cfg(target_arch = "x86_64")]
 const MACHINE_32: u32 = 0x4000_0003;
 #[cfg(not(target_arch = "x86_64"))]
 const MACHINE_32: u32 = 0;
 const CLONE_32: u32 = 120;
-/// The newest call that was compared with Docker's profile (mseal).
+/// The newest system call that this filter knows (mseal). Up to this number, the filter was checked against Docker's profile.
 const NEWEST: u32 = 462;
-/// The flags of clone(2) that create namespaces. The time namespace is missing, because clone(2) cannot create it.
+/// The flags of clone(2) that create namespaces. The time namespace is left out, because clone(2) cannot create it.
 const NEW_NAMESPACES: u32 = 0x7E02_0000;
 
 /// The offsets in `struct seccomp_data`.
@@ -109,7 +109,7 @@ pub fn filter(capabilities: u64) -> Vec<Instruction> {
     calls_32.extend(REFUSED_32.iter().filter(|(_, allow)| !has(allow)).map(|(call, _)| call));
     let native = judge(&calls, number(SYS_clone), has("SYS_ADMIN"));
     let mut program = vec![load(ARCHITECTURE), jump(BPF_JEQ, MACHINE, 0, 1)];
-    // The number of instructions to skip may be too large for a conditional jump.
+    // Skip the 32-bit part with an unconditional jump, because a conditional jump can skip at most 255 instructions.
     let (other, length) =
         (judge(&calls_32, CLONE_32, has("SYS_ADMIN")), |part: &[Instruction]| u32::try_from(part.len()).expect("it is short"));
     program.push(jump(BPF_JA, length(&other) + 2, 0, 0));
@@ -120,13 +120,14 @@ pub fn filter(capabilities: u64) -> Vec<Instruction> {
     program
 }
 
-/// Decides by the number of the call.
+/// Builds the part of the filter that allows or refuses a call based on its number.
 fn judge(refused: &[u32], clone: u32, may_separate: bool) -> Vec<Instruction> {
     // This also refuses the calls of the x32 ABI, which have very large numbers.
     let mut program = vec![load(NUMBER), jump(BPF_JGT, NEWEST, 0, 1), refuse(ENOSYS)];
     if !may_separate {
         program.extend([
-            // The flags of clone3(2) are in memory, which a filter cannot read. Without clone3, libraries use clone(2).
+            // The flags of clone3(2) are in memory, which a filter cannot read. So answer ENOSYS, which makes libraries fall back to
+            // clone(2).
             jump(BPF_JEQ, number(SYS_clone3), 0, 1),
             refuse(ENOSYS),
         ]);

@@ -39,7 +39,7 @@ use std::{
 /// The namespaces that every container gets at the fork. The child creates the cgroup namespace itself.
 const ALWAYS: i32 = libc::CLONE_NEWNS | libc::CLONE_NEWUTS | libc::CLONE_NEWIPC;
 
-/// A child that builds a container. Dropping this ends it.
+/// A child process that builds a container. Dropping this value kills the child.
 struct Builder(Option<u32>);
 
 impl Drop for Builder {
@@ -53,25 +53,25 @@ impl Drop for Builder {
     }
 }
 
-/// A container that the runner's child process is still building. Everything else is done: it has a record and a network. If this value is
-/// dropped, the child ends.
+/// A container that the runner's child process is still building. Everything else is done: the container has a record and a network. If
+/// this value is dropped, the child ends.
 pub struct Building {
     child: Builder,
     control: UnixStream,
     task: TaskFile,
     means: Means,
-    /// What the child gets when the task's volumes are ready. `None`: it has its errand already.
+    /// The build order, which is sent to the child when the task's volumes are ready. `None` if it has been sent already.
     errand: Option<Errand>,
     /// The full name, the number and the path of each volume.
     volumes: Vec<(String, u64, PathBuf)>,
 }
 
 impl Building {
-    /// Waits until the image's program runs. This can take seconds, for example if a large volume is filled. `opened`: gets a message when
-    /// the task's links are open.
+    /// Waits until the image's program runs. This can take seconds, for example if a large volume is being filled. `opened`: gets a message
+    /// when the task's links are open.
     ///
     /// # Errors
-    /// The reason why it does not run, as text for people. Only the task's record is left then.
+    /// A message for the user that says why the program does not run. After an error, only the task's record remains.
     pub async fn finish(mut self, opened: Receiver<()>) -> Result<(), String> {
         let runs = match self.prepare_volumes().await {
             Ok(()) => let_run(&self.task, self.control, opened).await,
@@ -95,7 +95,7 @@ impl Building {
         }
     }
 
-    /// Gives the volumes their sizes, and then lets the child begin.
+    /// Applies each volume's `size`, and then tells the child to start building.
     async fn prepare_volumes(&mut self) -> Result<(), String> {
         let Some(errand) = self.errand.take() else { return Ok(()) };
         let folder = self.means.tasks.folder(self.task.number());
@@ -120,7 +120,7 @@ fn tell(control: &UnixStream, errand: &Errand) -> Result<(), String> {
     channel::send(control, errand).map_err(cannot("tell it what to build"))
 }
 
-/// Lets the child become the image's program as soon as the task's links are open.
+/// Lets the child execute the image's program as soon as the task's links are open.
 async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> Result<(), String> {
     let control = Async::new(control).map_err(cannot("wait for its links"))?;
     let failed = async {
@@ -136,7 +136,7 @@ async fn let_run(task: &TaskFile, control: UnixStream, opened: Receiver<()>) -> 
 /// record of the task's last run, which has ended.
 ///
 /// # Errors
-/// The reason why it cannot start, as text for people. Nothing of the container is left then.
+/// A message for the user that says why the container cannot start. In that case, nothing is left of the container.
 pub fn start(
     node: &NodeInfo,
     means: &Means,
@@ -151,7 +151,7 @@ pub fn start(
     let wanted =
         before.as_ref().and_then(|task| task.network.as_ref()).map_or_else(|| spread(order.number.0, node.node), |network| network.link);
     if let Some(before) = &mut before {
-        // The runner may have been killed before it could do this.
+        // Clean up after the last run, in case the runner was killed before it could do so.
         clean(means, before);
     }
     let host = ports::own_address(&node.host);
@@ -159,10 +159,10 @@ pub fn start(
     let earlier = before.map(|task| task.ports).unwrap_or_default();
     if let Some(port) = order.spec.ports.iter().find(|port| container.host_network && port.public.is_some_and(|public| public != port.port))
     {
-        return Err(format!("it uses the node's network, so its port {} is open as it is: leave out `public`", port.port));
+        return Err(format!("it uses the node's network, so its port {} cannot be remapped: leave out `public`", port.port));
     }
     let ports = match container.host_network {
-        // The program binds the declared port itself, and cannot learn of another one.
+        // The program binds the declared port itself, so the node cannot assign a different port.
         true => order.spec.ports.iter().map(|port| (port.port, port.port)).collect(),
         false => ports::assign(&order.spec.ports, address, &earlier, taken)?,
     };
@@ -171,7 +171,7 @@ pub fn start(
     plan.root.is_rootless = syscall::effective_uid() != 0;
     if plan.root.is_rootless && container.host_pids && means.cgroups.is_none() {
         return Err(
-            "`pid: \"host\"` needs root on this node: without control groups, it could not end all processes of the container".into()
+            "`pid: \"host\"` needs root on this node: without control groups, the node cannot end all of the container's processes".into(),
         );
     }
     if plan.root.is_rootless && !container.host_network {
@@ -186,7 +186,7 @@ pub fn start(
         |(name, number): (&str, u64)| Ok((name.to_owned(), number, volumes::path_of(runner_of(&folder), node.cluster, name, number)?));
     let volumes = named.map(with_path).collect::<Result<Vec<_>, String>>()?;
     if !volumes.is_empty() {
-        // Mount the device before the fork, because the child does not see later mounts.
+        // Mount the device before the fork, because the child cannot see mounts that are made after the fork.
         storage::device::provide(&runner_of(&folder).join(volumes::FOLDER), node.volumes_device.as_deref())?;
     }
 
@@ -233,7 +233,7 @@ pub fn start(
     }
 }
 
-/// Forks the child, and gives it a network. `wanted`: the number of the interface, if it is free.
+/// Forks the child, and gives it a network. `wanted` is the preferred number for the network interface.
 fn begin(
     stage: &mut Stage,
     plan: &mut Plan,
@@ -249,7 +249,8 @@ fn begin(
         user_namespace::map(pid)?;
     }
     child.release().map_err(|failure| format!("cannot start the process that builds it ({:?}): {}", failure.step, failure.source))?;
-    // The child has its own copy of the connection's other end. With ours open, we would never see the connection end.
+    // `program` holds our copy of the child's end of the connection. Close that copy, or we would never notice when the child closes its
+    // end.
     drop(program);
     let link = match &mut plan.root.network {
         Network::Node => None,
@@ -266,7 +267,7 @@ fn begin(
     Ok((builder, control, link))
 }
 
-/// Makes the node pass on the container's packets.
+/// Makes the node forward the container's packets.
 fn connect(stage: &Stage, task: &TaskFile, link: Option<Link>) -> Result<(), String> {
     let Some(link) = link else { return Ok(()) };
     let name = end::table_of(task);
@@ -298,8 +299,9 @@ fn spread(task: u64, node: NodeId) -> u16 {
     (mixed >> 48) as u16
 }
 
-/// A public port is open at all addresses of the machine that are of the same kind as `host` (IPv4 or IPv6), and any other port only at
-/// `host`, which other nodes use. Several nodes with loopback addresses share a machine, so their ports are only at their own addresses.
+/// Returns the address at which a port is opened. A public port is opened at all of the machine's addresses of the same family as `host`
+/// (IPv4 or IPv6). Any other port is opened only at `host`, the address that other nodes use. If `host` is a loopback address, all ports
+/// are opened only at `host`, because several such nodes share one machine.
 fn address_of(port: &PortSpec, host: IpAddr) -> IpAddr {
     match host {
         host if host.is_loopback() || port.public.is_none() => host,
@@ -321,7 +323,7 @@ fn doors_of(declared: &[PortSpec], ports: &BTreeMap<u16, u16>, host: IpAddr) -> 
     declared.iter().filter_map(door).collect()
 }
 
-/// Keeps the node's ports of a container, so that no other program gets them.
+/// Reserves the node's ports that lead to a container, so that no other program gets them.
 pub fn reserve(task: &TaskFile) -> Reserved {
     Reserved::new(doors(task).into_iter().map(|door| (SocketAddr::new(door.address, door.port), door.udp)))
 }
@@ -343,6 +345,6 @@ mod tests {
             assert_eq!(address_of(&port(public), host(address)), host(expected), "{address} {public:?}");
         }
         let starts: BTreeSet<u16> = (1..=100).map(|task| spread(task, NodeId(7))).collect();
-        assert!(starts.len() > 95, "different tasks begin at different places: {}", starts.len());
+        assert!(starts.len() > 95, "different tasks should begin at different places: {}", starts.len());
     }
 }

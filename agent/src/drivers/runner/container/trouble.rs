@@ -1,4 +1,4 @@
-//! Text for people about steps that failed.
+//! Builds user-facing error messages that say which step failed.
 
 use std::{fmt::Display, io};
 

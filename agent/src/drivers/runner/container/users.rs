@@ -1,19 +1,20 @@
 //! Finds the user of a container in the image's own /etc/passwd and /etc/group. The rules are Docker's.
 
-/// Whom a container's program runs as.
+/// The user and groups that a container's program runs as.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Who {
     pub uid: u32,
     pub gid: u32,
-    /// All groups, with `gid`.
+    /// All groups of the user, including `gid`.
     pub groups: Vec<u32>,
     pub home: String,
 }
 
-/// `wanted` is `user`, `user:group` or their numbers; empty means root. A number needs no entry in the files.
+/// `wanted` is `user` or `user:group`, where each part is a name or a numeric id; empty means root. A numeric id does not need an entry in
+/// the files.
 ///
 /// # Errors
-/// The files do not contain that name. The text is for people.
+/// The files do not contain that name. The error is a message for the user.
 pub fn find(wanted: &str, passwd: &str, group: &str) -> Result<Who, String> {
     let (user, named_group) = wanted.split_once(':').map_or((wanted, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };

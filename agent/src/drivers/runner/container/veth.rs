@@ -1,10 +1,10 @@
 //! Connects the network namespace of a container with its node.
 //!
-//! Each container has a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the node. There is no bridge: the node's end has a
-//! route to the one address of the container. The kernel removes the pair together with the namespace.
+//! Each container has a pair of virtual interfaces: `eth0` inside, and `discoNNNN` on the node. There is no bridge. Instead, the node has a
+//! route to the container's address through the node's end of the pair. The kernel removes the pair together with the namespace.
 //!
-//! Several runners can work on one machine. The number in the interface's name is also the end of the container's address. The kernel
-//! refuses a second interface with the same name, so no two containers get the same address.
+//! Several runners can work on one machine. The number in the interface's name also forms the last two bytes of the container's address.
+//! The kernel refuses a second interface with the same name, so no two containers get the same address.
 
 use super::{
     netlink::{Attributes, Message, NEW, ask},
@@ -18,11 +18,11 @@ use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr},
 };
 
-/// The address of the node's end of each pair. A container knows no other neighbour.
+/// The address of the node's end of each pair. It is the only address that a container reaches without routing.
 pub const GATEWAY: Ipv4Addr = Ipv4Addr::new(169, 254, 77, 1);
 /// The possible /16 prefixes of the containers' addresses. Containers get the first prefix that the node does not use itself.
 const RANGES: [[u8; 2]; 4] = [[10, 77], [10, 177], [172, 29], [192, 168]];
-/// Where a cloud gives a machine its credentials. Containers must not reach it.
+/// The address of a cloud's metadata service, which hands out the machine's credentials. Containers must not reach it.
 pub const METADATA: Ipv4Addr = Ipv4Addr::new(169, 254, 169, 254);
 pub const METADATA_6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0xec2, 0, 0, 0, 0, 0, 0x254);
 /// As `GATEWAY`, for IPv6.
@@ -55,7 +55,7 @@ pub fn name_of(number: u16) -> String {
 }
 
 impl Link {
-    /// Connects the network namespace of the process `pid` with this process's own. Takes the number `wanted` if it is free.
+    /// Connects the network namespace of process `pid` to that of this process. Uses the interface number `wanted` if it is free.
     /// `host`: the node's address.
     pub fn connect(pid: u32, wanted: u16, host: IpAddr) -> Result<Link, String> {
         for number in (0..TRIES).map(|more| wanted.wrapping_add(more)).filter(|number| ![0, u16::MAX].contains(number)) {
@@ -74,7 +74,7 @@ impl Link {
     fn open(self) -> io::Result<()> {
         let name = name_of(self.number);
         let index = index_of(&name)?;
-        // The node's own programs may reach the container from loopback addresses. The rules of `tables` refuse the other direction.
+        // Let the node's own programs reach the container from loopback addresses. The rules in `tables` block the other direction.
         fs::write(format!("/proc/sys/net/ipv4/conf/{name}/route_localnet"), "1")?;
         ask(None, &[address(index, GATEWAY.into()), route(index, self.address.into(), None)])?;
         turn_on("/proc/sys/net/ipv4/ip_forward")?;
@@ -95,8 +95,8 @@ fn turn_on(setting: &str) -> io::Result<()> {
     if fs::read_to_string(setting)?.trim() == "0" { fs::write(setting, "1") } else { Ok(()) }
 }
 
-/// A machine that forwards IPv6 packets ignores router advertisements, and so loses its default route, unless `accept_ra` is 2 (ip-sysctl
-/// in the kernel's documentation).
+/// Keeps the machine's IPv6 default route when forwarding is turned on. A machine that forwards IPv6 packets ignores router advertisements,
+/// and so loses its default route, unless `accept_ra` is 2 (ip-sysctl in the kernel's documentation).
 fn keep_routes() -> io::Result<()> {
     for interface in fs::read_dir("/proc/sys/net/ipv6/conf")? {
         let setting = interface?.path().join("accept_ra");
@@ -107,7 +107,7 @@ fn keep_routes() -> io::Result<()> {
     Ok(())
 }
 
-/// Whether containers need IPv6: others reach the node by IPv6, or the node has a default route for IPv6 only.
+/// Whether containers need IPv6: other nodes reach this node over IPv6, or its only default route is an IPv6 route.
 fn needs_ipv6(host: IpAddr) -> bool {
     let read = |path| fs::read_to_string(path).unwrap_or_default();
     host.is_ipv6() || !leads_out(&read("/proc/net/route")) && leads_out_6(&read("/proc/net/ipv6_route"))
@@ -121,7 +121,8 @@ fn leads_out(routes: &str) -> bool {
         .any(|route| route.get(1) == Some(&"00000000") && route.get(7) == Some(&"00000000"))
 }
 
-/// The first two fields are the destination and its length, the ninth has flags, the last is the interface.
+/// Whether there is an IPv6 default route. In each line, the first two fields are the destination and its prefix length, the ninth field
+/// has the flags, and the last field is the interface.
 fn leads_out_6(routes: &str) -> bool {
     const REFUSED: u32 = 0x200;
     routes.lines().map(|line| line.split_whitespace().collect::<Vec<_>>()).any(|route| {
@@ -136,7 +137,7 @@ fn leads_out_6(routes: &str) -> bool {
 /// As netlink(7).
 pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
     let up = |index| Message::new(NEW_LINK, 0, Attributes::after(&interface(index, true)));
-    // A new namespace has only this interface, so its number is 1.
+    // Bring up `lo`. It is the first interface of a new namespace, so its index is 1.
     ask(None, &[up(1)])?;
     // As with Docker, an ordinary user may listen on port 80 here, and may use `ping`.
     fs::write("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0")?;
@@ -151,8 +152,8 @@ pub fn configure(own: Ipv4Addr, own_6: Option<Ipv6Addr>) -> io::Result<()> {
     Ok(())
 }
 
-/// Sets up a network that is not connected with the node: the interface `lo` also has the addresses `own` and `GATEWAY`, and gets all
-/// packets to other addresses.
+/// Sets up a network that is not connected with the node: the interface `lo` gets the additional addresses `own` and `GATEWAY`, and packets
+/// for all other addresses are routed to it too.
 ///
 /// # Errors
 /// As netlink(7).
@@ -171,8 +172,8 @@ fn range() -> [u8; 2] {
 }
 
 /// Creates the pair, and sets the hardware address of the node's end explicitly. Otherwise udev changes the address a moment later
-/// (`MACAddressPolicy` in systemd.link(5)). A container that has sent a packet before that change continues to use the old address, and has
-/// no connection for up to a minute.
+/// (`MACAddressPolicy` in systemd.link(5)). If a container sent a packet before that change, it would keep using the old address and lose
+/// connectivity for up to a minute.
 fn make_pair(pid: u32, number: u16) -> io::Result<()> {
     let inside = Attributes::after(&interface(0, false)).text(NAME, "eth0").with(NAMESPACE_OF_PID, &pid.to_ne_bytes());
     let info = Attributes::default().text(1, "veth").nest(2, Attributes::default().nest(1, inside));
@@ -196,7 +197,7 @@ fn interface(index: u32, up: bool) -> Vec<u8> {
     [&[0; 4][..], &index.to_ne_bytes(), &up, &up].concat()
 }
 
-/// The number of the family, and the bytes of the address.
+/// The address family's number, and the address as bytes.
 fn parts(address: IpAddr) -> (u8, Vec<u8>) {
     match address {
         IpAddr::V4(address) => (2, address.octets().to_vec()),
@@ -226,7 +227,7 @@ fn route(index: u32, to: IpAddr, gateway: Option<IpAddr>) -> Message {
     Message::new(NEW_ROUTE, NEW, attributes)
 }
 
-/// Programs that try to reach this address get an error at once.
+/// A route that blocks this address: programs that try to reach it get an error at once.
 fn refuse(address: IpAddr) -> Message {
     const PROHIBIT: u8 = 8;
     Message::new(NEW_ROUTE, NEW, route_header(address, 0, PROHIBIT))

@@ -1,11 +1,11 @@
 //! The folders of volumes: `volumes/CLUSTER/PROJECT/NAME.NUMBER` in the runner's folder.
 //!
-//! The path contains the cluster's id, because a machine may keep its files when it joins another cluster, which reuses the same volume
-//! numbers.
+//! The path contains the cluster's id, because a machine may still have old volumes when it joins another cluster, and that cluster uses
+//! the same volume numbers.
 //!
-//! A new volume gets the owner, the mode and the content of the folder that the image has at its place, unless cluster.js names other
-//! content for it. The copy has a temporary name until it is complete. So a volume that has its final name is in use, and is never filled
-//! again.
+//! A new volume is filled from the image: it gets the owner, the mode and the content of the image's folder at the mount path. cluster.js
+//! can name other content instead. The volume has a temporary name until it is completely filled. Once a volume has its final name, it may
+//! be in use, so it is never filled again.
 
 use super::trouble::cannot;
 use crate::{
@@ -31,15 +31,15 @@ use std::{
 pub const FOLDER: &str = "volumes";
 /// The folder with the volumes of the first project, which has no name.
 pub const NO_PROJECT: &str = "_";
-/// The attribute with the capabilities of a program's file. It has at most 24 bytes.
+/// The extended attribute that holds an executable's capabilities. It has at most 24 bytes.
 const CAPABILITIES: &str = "security.capability";
 
 /// Where a new volume is mounted while it is filled.
 const FILLED_AT: &str = "/dev/.disco-volume";
-/// Where the folder with its content is mounted, unless the content comes from the image.
+/// Where the folder with a new volume's content is mounted, unless the content comes from the image.
 const CONTENT_AT: &str = "/dev/.disco-content";
 
-/// A volume that has no content and no name yet.
+/// A volume that has not yet been filled or given its final name.
 pub struct Unfilled {
     /// The folder of the project's volumes, or the top of the volume's own file system.
     around: OwnedFd,
@@ -56,27 +56,27 @@ pub fn folder_of(runner: &Path, cluster: ClusterId) -> PathBuf {
 /// The folder of one volume. `name`: its full name.
 ///
 /// # Errors
-/// The name is malformed. The text is for people.
+/// The name is malformed. The error is a message for the user.
 pub fn path_of(runner: &Path, cluster: ClusterId, name: &str, number: u64) -> Result<PathBuf, String> {
     let (project, folder) = names_of(name, Some(number))?;
     Ok(folder_of(runner, cluster).join(project).join(folder))
 }
 
-/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. Its
-/// number is a part of the folder's name, so that a volume that was given up and created again is empty.
+/// The name of the folder with all volumes of the project, and the name of the volume's folder in it. `name`: the volume's full name. The
+/// volume's number is part of the folder's name. So if a volume is removed and then created again with the same name, it starts empty.
 ///
 /// # Errors
-/// The name is malformed. The text is for people.
+/// The name is malformed. The error is a message for the user.
 pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), String> {
     let (project, short) = name.split_once('/').unwrap_or((NO_PROJECT, name));
     if !is_name(project) || !is_name(short) {
-        return Err(format!("`{name}` is not a name of a volume"));
+        return Err(format!("`{name}` is not a valid volume name"));
     }
     let number = number.map(|number| format!(".{number}")).unwrap_or_default();
     Ok((project.to_owned(), format!("{short}{number}")))
 }
 
-/// Opens the folder of a volume. A new volume has to be filled before its use. `volumes`: see [`folder_of`]. The mounts of this
+/// Opens the folder of a volume. A new volume has to be filled before it is used. `volumes`: see [`folder_of`]. The mounts of this
 /// process must be separate from the node's.
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
@@ -100,7 +100,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
             Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
             _ => {}
         }
-        // Another container may have filled the volume meanwhile. Then this folder has another name now.
+        // Another container may have filled the volume meanwhile. In that case, this folder has been renamed.
         let locked = match folder(&new) {
             Err(Errno::NOENT) => continue,
             opened => opened?,
@@ -109,7 +109,7 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
         if Path::new(around).join(name).exists() {
             continue;
         }
-        // Delete what an interrupted copy has left.
+        // Delete anything that an interrupted copy left behind.
         for entry in fs::read_dir(&new)? {
             let entry = entry?;
             if entry.file_type()?.is_dir() { fs::remove_dir_all(entry.path())? } else { fs::remove_file(entry.path())? }
@@ -119,19 +119,19 @@ fn open_in(around: &str, name: &str) -> io::Result<(OwnedFd, Option<Unfilled>)> 
     }
 }
 
-/// No volume can have this name.
+/// The temporary name of a volume that is being filled. No real volume can have such a name.
 fn unfinished(name: &str) -> String {
     format!(".{name}.new")
 }
 
 impl Unfilled {
-    /// Fills the volume from `content`, or else from the image's folder `from`, if there is one. Then gives it its name. The files of
-    /// `content` get the owner of the image's folder, because that is the user who works with them.
+    /// Fills the volume, and then gives it its final name. The files come from `content` if it is given, and otherwise from the image's
+    /// folder `from` if that exists. Files from `content` get the owner of the image's folder, because that user will work with them.
     pub fn fill(self, volume: impl AsFd, from: &Path, content: Option<OwnedFd>) -> Result<(), String> {
         let wrong = || format!("fill the volume at {} with the files of the image", from.display());
         let device = |path: &Path| fs::metadata(path).ok().filter(Metadata::is_dir).map(|about| about.dev());
         let image = device(Path::new("/"));
-        // A link in the image may lead to a folder of the kernel, which does not belong into a volume.
+        // A link in the image may lead into a kernel file system like /sys, whose files must not be copied into a volume.
         let in_image = device(from).filter(|from| Some(*from) == image);
         if in_image.is_some() || content.is_some() {
             let to = attach_at(FILLED_AT, &volume).map_err(cannot(wrong()))?;
@@ -167,7 +167,7 @@ fn detach(path: &Path) -> io::Result<()> {
     fs::remove_dir(path)
 }
 
-/// Gives a folder and everything in it the owner of another folder.
+/// Gives a folder, and everything in it, the same owner and group as `like`.
 fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     let about = fs::symlink_metadata(path)?;
     lchown(path, Some(like.uid()), Some(like.gid()))?;
@@ -179,8 +179,8 @@ fn own_all(path: &Path, like: &Metadata) -> io::Result<()> {
     Ok(())
 }
 
-/// Copies the content of a folder, and gives the copy its owner, mode and times. Leaves out folders on other devices: nothing but the
-/// image's own files belongs into a volume.
+/// Copies the content of a folder, preserving owner, mode and times. Leaves out folders on other devices, because only the
+/// image's own files belong in a volume.
 fn copy_folder(from: &Path, to: &Path, device: u64) -> io::Result<()> {
     for entry in fs::read_dir(from)? {
         let entry = entry?;

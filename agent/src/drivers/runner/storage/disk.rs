@@ -126,9 +126,7 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
         return tool::check(&file, "-p");
     }
     if !may_format {
-        return Err(io::Error::other(
-            "it has lost its file system, and is not formatted again: `disco volume restore` goes on with a copy",
-        ));
+        return Err(io::Error::other("it has lost its file system, and is not formatted again: `disco volume restore` restores a copy"));
     }
     // A new encrypted disk returns random bytes, not zeros. So a disk is blank if blkid(8) knows nothing on it, which is its exit code 2.
     if tool::code(tool::command(&format!("blkid -p {INPUT}")), &file, 2)? != 2 {

@@ -1,4 +1,4 @@
-//! Counts the data of a volume.
+//! Counts the files and bytes in a volume.
 
 use super::sized;
 use crate::drivers::runner::wire::VolumeData;
@@ -9,13 +9,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// How long to count. A person waits for the answer.
+/// The time limit for counting. It is short, because the user is waiting for the answer.
 const COUNT_FOR: Duration = Duration::from_secs(10);
 
-/// How much data a volume has. If there are very many files, counts only for a while.
+/// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
 ///
 /// # Errors
-/// The volume has a size, and cannot be mounted.
+/// The volume is a file system image (because it has a `size`) and cannot be mounted.
 pub fn look(path: &Path) -> io::Result<VolumeData> {
     count(path, Some(Instant::now() + COUNT_FOR))
 }
@@ -27,7 +27,7 @@ pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeDat
     let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
     let mut folders = vec![top];
     while let Some(folder) = folders.pop() {
-        // A file can vanish while its service runs.
+        // Ignore errors, because a running service may delete files at any time.
         for entry in fs::read_dir(folder).into_iter().flatten().flatten() {
             let Ok(about) = entry.metadata() else { continue };
             if about.is_dir() {
@@ -35,7 +35,7 @@ pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeDat
             } else {
                 data.files += 1;
             }
-            // A file with several names counts once.
+            // Divide by the number of hard links, so that a file with several links is counted only once in total.
             data.bytes += about.blocks() * 512 / if about.is_dir() { 1 } else { about.nlink().max(1) };
         }
         if until.is_some_and(|until| Instant::now() >= until) && !folders.is_empty() {
@@ -54,7 +54,7 @@ mod tests {
     fn files_in_all_folders_count() {
         let folder = tempfile::tempdir().expect("a temporary folder");
         let path = folder.path().join("data.3");
-        assert!(!look(&path).expect("it is no file").exists);
+        assert!(!look(&path).expect("there is no image to mount").exists);
         fs::create_dir_all(path.join("inner")).expect("the disk works");
         fs::write(path.join("inner/file"), vec![7; 10_000]).expect("the disk works");
         let data = look(&path).expect("it is a folder");

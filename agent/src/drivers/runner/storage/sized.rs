@@ -1,8 +1,8 @@
-//! A volume with a size: a sparse file with ext4 in it, on a loop device.
+//! A volume with a size is a sparse file that contains an ext4 file system and is mounted through a loop device.
 //!
 //! The volume is never mounted for the whole node. Each process that needs the data mounts it for itself, and the kernel lets all of them
 //! share one file system. When the last of them ends, the kernel unmounts it and frees the loop device. So a crash leaves no mounts behind,
-//! a restart has nothing to mount again, and it does not matter which mounts a systemd unit sees.
+//! a restart has nothing to mount again, and it does not matter which mounts are visible to a systemd unit.
 //!
 //! Two loop devices on one file would destroy the data. So the file is locked with flock(2) before it is attached to a loop device, and the
 //! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
@@ -35,15 +35,15 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// The folder in the file system that holds the data. The root folder is not used, because it contains `lost+found`, and PostgreSQL refuses
-/// a folder that is not empty.
+/// The folder that holds the data, inside the volume's file system. The root folder is not used, because it contains `lost+found`, and
+/// PostgreSQL refuses a folder that is not empty.
 pub const DATA: &str = "data";
 const BLOCK_BYTES: u32 = 4096;
 /// How long to wait for a loop device that is being detached, or for a program that works on the file.
 const PATIENCE: Duration = Duration::from_secs(30);
 const LOOK_AGAIN: Duration = Duration::from_millis(10);
 
-/// A mount that has no path. It ends when this value is dropped.
+/// A mount that has no mount point and is reachable only through this descriptor. Dropping this value unmounts it.
 pub struct Mounted(OwnedFd);
 
 impl Mounted {
@@ -54,7 +54,7 @@ impl Mounted {
 }
 
 /// # Errors
-/// This process is not root. The text is for people.
+/// This process is not root. The message is meant for the user.
 pub(super) fn need_root() -> io::Result<()> {
     if syscall::effective_uid() == 0 {
         return Ok(());
@@ -62,7 +62,7 @@ pub(super) fn need_root() -> io::Result<()> {
     Err(io::Error::other("`size` needs root, and this node runs without it: leave out `size`, or make the cluster with `sudo`"))
 }
 
-/// Makes a volume without data. `path` must not exist yet.
+/// Creates an empty volume. `path` must not exist yet.
 pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     let spare = beside(path, SPARE);
     format(&spare, bytes)?;
@@ -70,7 +70,7 @@ pub(super) fn create(path: &Path, bytes: u64) -> io::Result<()> {
     sync_folder_of(path)
 }
 
-/// Makes a file with an empty file system, in place of whatever is at `path`.
+/// Creates a file that contains an empty file system. Anything that is already at `path` is deleted first.
 pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     need_root()?;
     remove(path)?;
@@ -82,11 +82,11 @@ pub(super) fn format(path: &Path, bytes: u64) -> io::Result<()> {
     file.sync_all()
 }
 
-/// Opens and locks the file. `None`: a loop device or a program is using the file.
+/// Opens and locks the file. Returns `None` if a loop device or a program is using the file.
 pub(super) fn try_lock(path: &Path) -> io::Result<Option<File>> {
     let file = File::options().read(true).write(true).open(path)?;
     match file.try_lock() {
-        // A person may have mounted the file, without the lock.
+        // Also check for a loop device, because an administrator may have mounted the file by hand without taking the lock.
         Ok(()) => Ok(device_of(&file.metadata()?)?.is_none().then_some(file)),
         Err(TryLockError::WouldBlock) => Ok(None),
         Err(TryLockError::Error(error)) => Err(error),
@@ -101,7 +101,7 @@ fn device_of(file: &fs::Metadata) -> io::Result<Option<File>> {
     Ok(devices.find(|device| syscall::file_of_loop_device(device).is_ok_and(|its| its == (file.dev(), file.ino()))))
 }
 
-/// Opens the file's loop device. If the file has none, attaches it to a free one.
+/// Opens the file's loop device. If there is none, first attaches the file to a free device.
 fn device_for(path: &Path) -> io::Result<File> {
     let no_device = |error| io::Error::other(format!("this node has no loop device for it ({error}): `modprobe loop` may help"));
     let began = Instant::now();
@@ -138,7 +138,7 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,
-            "its file system is being enlarged: the next start of its service finishes that",
+            "its file system is being enlarged: this will finish when its service next starts",
         ));
     }
     let name = fs::read_link(format!("/proc/self/fd/{}", device.as_raw_fd()))?;
@@ -161,7 +161,7 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     Ok(mounted)
 }
 
-/// Mounts the volume and returns the mount point, which contains [`DATA`]. The mounts of this process must be separate from the node's.
+/// Mounts the volume and returns the mount point, which contains [`DATA`]. This process must have its own mount namespace.
 ///
 /// # Errors
 /// As [`mount`].
@@ -172,9 +172,9 @@ pub fn attach(path: &Path) -> io::Result<PathBuf> {
     Ok(folder)
 }
 
-/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this mounts it in new
-/// namespaces, so call this only in a short-lived, single-threaded process that needs no network. `size`: the size to give the volume if it
-/// does not exist yet.
+/// Returns the path of the volume's data folder, which the caller may have to create. If the volume has a size, this process enters new
+/// namespaces and mounts the volume there. So call this function only in a short-lived, single-threaded process that needs no network.
+/// `size`: the size to give the volume if it does not exist yet.
 ///
 /// # Errors
 /// As [`mount`].
@@ -191,7 +191,7 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     Ok(attach(path)?.join(DATA))
 }
 
-/// If the error text says that no space is left, adds the volume's size to it.
+/// If the error text says that no space is left, adds the volume's size to the text.
 pub fn with_size(why: String, size: Option<u64>) -> String {
     match size.filter(|_| why.contains(&io::Error::from_raw_os_error(libc::ENOSPC).to_string())) {
         Some(bytes) => format!("the data does not fit into the volume's `size` of {}: {why}", units::size(bytes)),

@@ -45,7 +45,7 @@
     return Math.round(bytes);
   }
 
-  /** Sends a request to the parent process. Creates the error before the wait, because its stack has the caller's line only then. */
+  /** Sends a request to the parent process. The error is created before the `await`, while the caller's line is still on the stack. */
   async function host(op, args) {
     const failure = new Error();
     try {
@@ -81,7 +81,7 @@
   /** What configure() declared. A function's number is its index in `bodies`; the parent process uses the same numbers. */
   const recorded = { services: new Map(), stacks: new Map(), keys: new Map(), volumes: new Map(), backups: undefined, registrations: [], bodies: [] };
 
-  /** Links the services of different stacks that are in one network. Within a stack, `disco` has linked them. */
+  /** Links services of different stacks (Compose files) that share a network. `disco` has already linked those within one stack. */
   function join_stacks() {
     const stacks = [...recorded.stacks.values()];
     for (const stack of stacks)
@@ -90,7 +90,7 @@
           for (const [service, names] of Object.entries(other.networks[network] ?? {}))
             for (const member of Object.keys(members)) {
               const spec = recorded.services.get(member).spec;
-              // The names of its own stack take precedence over those of others.
+              // Existing links win, so a name from the service's own stack hides the same name from another stack.
               spec.links = { ...Object.fromEntries(names.map((name) => [name, service])), ...spec.links };
             }
   }
@@ -105,10 +105,10 @@
 
   const absent_yet = (what) => new Error(`${what} is not available yet in this version`);
 
-  /** The options of a service that are objects with names of the user's choice. */
+  /** The service options that are maps whose keys the user chooses. */
   const maps = { env: (spec) => spec.env, files: (spec) => spec.files, links: (spec) => spec.links, after: (spec) => spec.after, hosts: (spec) => spec.hosts, "place.labels": (spec) => spec.place?.labels };
 
-  /** Converts a service's spec to JSON. Throws an error for values that JSON.stringify would leave out or replace without one. An option that is undefined counts as not given. */
+  /** Converts a spec to JSON. Throws for values that JSON.stringify would silently drop or replace, but skips undefined options. */
   function spec_text(spec) {
     if (spec === null || typeof spec !== "object" || Array.isArray(spec)) throw new TypeError(`a service's spec must be an object like { command: ["…"] }, not ${show(spec)}`);
     for (const [path, map_of] of Object.entries(maps)) {
@@ -172,7 +172,7 @@
   function aws_of(given) {
     const o = known("the aws provider", given, awsFields);
     const options = { name: text("the aws provider's `name`", o.name), region: text("the aws provider's `region`", o.region) };
-    if (!/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be one like "eu-central-1", not ${show(o.region)}`);
+    if (!/^[a-z0-9-]{1,32}$/.test(options.region)) throw new TypeError(`the aws provider's \`region\` must be a name like "eu-central-1", not ${show(o.region)}`);
     for (const field of ["profile", "endpoint", "role"]) if (o[field] !== undefined) options[field] = text(`the aws provider's \`${field}\``, o[field]);
     for (const field of ["vpc", "subnet"]) {
       if (o[field] === undefined) continue;
@@ -285,7 +285,7 @@
     const options = { name: text("`name` of the cluster", o.name) };
     if (native.project !== "") {
       const others = Object.keys(o).find((field) => field !== "name");
-      if (others !== undefined) throw new Error(`\`${others}\` is an option of the cluster: its first project sets it, project \`${native.project}\` cannot`);
+      if (others !== undefined) throw new Error(`\`${others}\` is a cluster option: only the first project can set it, not project \`${native.project}\``);
       return Object.freeze(options);
     }
     if (!(o.provider instanceof LocalProvider || o.provider instanceof HostsProvider || o.provider instanceof AwsProvider)) throw new TypeError(`\`provider\` of the cluster must be a provider, like \`await LocalProvider.init({ name: "…" })\`, not ${show(o.provider)}`);
@@ -348,9 +348,9 @@
       not_in_client(`cluster.${verb}()`);
       changes(`cluster.${verb}()`);
       if (!Array.isArray(values) || !values.every((value) => typeof value === "string")) throw new TypeError(`cluster.${verb}() needs a list of strings, not ${show(values)}`);
-      if (dnsFunctions[field] === undefined) throw new Error(`the option \`dns\` of the cluster has no function \`${field}\`${field === "text" ? ", which names with `*` need" : ""}`);
+      if (dnsFunctions[field] === undefined) throw new Error(`the option \`dns\` of the cluster has no function \`${field}\`${field === "text" ? ", needed for wildcard names" : ""}`);
       text(`cluster.${verb}()'s name`, name);
-      // A function that never ends would keep people from applying a corrected one.
+      // Limit the time: a `dns` function that never returns would prevent the user from applying a corrected script.
       let timer;
       const late = new Promise((_, reject) => { timer = setTimeout(() => reject(new Error(`\`${field}\` of \`dns\` has not ended within 90 s`)), 90000); });
       try {
@@ -421,7 +421,7 @@
       const meaning = native.check_service(name, json);
       if (native.mode() === "live") return new Service(this.#options, name, host("service.set", { cluster: this.#options, name, spec: JSON.parse(json) }), inner);
       const before = recorded.services.get(name);
-      if (before !== undefined && before.meaning !== meaning) throw new Error(`service \`${name}\` is declared twice, and not the same way`);
+      if (before !== undefined && before.meaning !== meaning) throw new Error(`service \`${name}\` is declared twice with different specs`);
       recorded.services.set(name, { meaning, spec: JSON.parse(json) });
       return new Service(this.#options, name, undefined, inner);
     }
@@ -635,7 +635,7 @@
     registered: (number) => recorded.bodies[number],
     plain_cluster: (name) => new Cluster(Object.freeze({ name }), inner),
     print,
-    /** Prepares a value for a hook: a node that is converted to text becomes its name. */
+    /** Prepares an argument for a hook, so that converting a node object to a string gives the node's name. */
     named: (value) => (value !== null && typeof value === "object" ? named(value) : value),
   };
 });

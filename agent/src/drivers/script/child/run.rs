@@ -1,10 +1,11 @@
-//! `run`: runs a native program without a shell, with limits for time and output.
+//! Implements `run` for scripts: runs a native program without a shell, with limits on time and output.
 //!
-//! The program must not inherit the script's limit on address space, so we lift the limit of our own process while the program starts. The
-//! script allocates no memory meanwhile, because its own thread starts the program.
+//! The program must not inherit the script's limit on address space, so we lift that limit for our own process while the program starts.
+//! The script cannot exploit the lifted limit, because the script's own thread is busy starting the program during that time.
 //!
-//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the executor's
-//! session, and the host kills the whole session when it ends the executor. So the script's programs end with the executor.
+//! Each program has a process group of its own. When the program ends, the rest of its group is killed. All groups are in the session of
+//! this process, the executor. When the parent process ends the executor, it kills the whole session. So the script's programs end with the
+//! executor.
 
 use std::{
     io::{self, Read, Write},
@@ -29,7 +30,7 @@ use crate::{
     model::limits::{EXTERNAL_COMMAND_OUTPUT_BYTES_MAX, EXTERNAL_COMMAND_TIMEOUT_MS},
 };
 
-/// poll(2) reports a pipe as writable when this many bytes fit without blocking (POSIX PIPE_BUF).
+/// When poll(2) reports a pipe as writable, this many bytes can be written without blocking (POSIX PIPE_BUF).
 const PIPE_BUF: usize = 4096;
 /// How long to keep reading output after a program has ended. After that, only a process that has left the program's group can still have
 /// the output open.
@@ -44,7 +45,7 @@ struct Request {
     timeout_ms: Option<u64>,
 }
 
-/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or why there is no result.
+/// Starts the program that `prelude.js` described. `done` gets `{ status, signal, stdout, stderr }`, or the reason why there is no result.
 pub fn start(request: Value, done: impl FnOnce(Result<Value, String>) + Clone + Send + 'static) {
     let request: Request = match serde_json::from_value(request) {
         Ok(request) => request,
@@ -102,7 +103,7 @@ fn end(child: &mut Child) -> io::Result<ExitStatus> {
     child.wait()
 }
 
-/// The program is not reaped yet, so its number cannot belong to another group.
+/// Kills the program's process group. The program is not reaped yet, so its pid cannot have been reused as the id of another group.
 fn kill_group(child: &Child) {
     let _ = syscall::signal_group(child.id(), SIGKILL);
 }

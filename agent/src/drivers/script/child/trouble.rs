@@ -1,10 +1,10 @@
-//! Turns an exception of Boa into the message and the stack that the user sees.
+//! Turns a Boa exception into the message and the stack that the user sees.
 
 use boa_engine::{Context, JsError, JsObject, js_string};
 
 use super::{console, loader::Loader};
 
-/// The file name of `prelude.js` in stack traces. By this name we distinguish its lines from the user's lines.
+/// The file name of `prelude.js` in stack traces. We use it to tell the prelude's lines from the user's.
 pub const PRELUDE_NAME: &str = "disco:prelude";
 /// The file name of an expression that `disco eval` runs.
 pub const EXPRESSION_NAME: &str = "disco:eval";
@@ -16,7 +16,7 @@ const STACK_LINES_SHOWN: usize = 12;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
     pub message: String,
-    /// Stack lines in the user's own files, innermost first; may be empty.
+    /// The stack lines that refer to the user's own files, innermost first; may be empty.
     pub stack: String,
 }
 
@@ -26,7 +26,7 @@ impl Trouble {
     }
 }
 
-/// The message, like `TypeError: x is not a function`, and the stack lines in the user's own files.
+/// The message, like `TypeError: x is not a function`, and the stack lines that refer to the user's own files.
 pub fn describe(error: JsError, context: &mut Context) -> Trouble {
     let value = match error.into_opaque(context) {
         Ok(value) => value,
@@ -59,8 +59,9 @@ pub fn describe(error: JsError, context: &mut Context) -> Trouble {
     trouble
 }
 
-/// For an undefined name, Boa reports a position that is too early: it points to the code that ran just before, in the same function.
-/// Undefined names are the most common mistake, so we search the source from that place on for the first occurrence of the name.
+/// Corrects the position in the error for an undefined name. Boa reports a position that is too early, namely that of the preceding code in
+/// the same function. Undefined names are the most common mistake, so the correction is worth the effort. We search the source for the
+/// name, starting at the reported position, and use the first match.
 fn place_unknown_name(trouble: &mut Trouble, context: &Context) {
     let word = trouble.message.strip_prefix("ReferenceError: ").and_then(|m| m.strip_suffix(" is not defined"));
     let first = trouble.stack.lines().next().unwrap_or_default();
@@ -78,7 +79,7 @@ fn number(text: Option<&str>) -> usize {
     text.and_then(|text| text.parse().ok()).unwrap_or(1)
 }
 
-/// Keeps only stack lines in the user's own files, and only the innermost ones of a long stack.
+/// Keeps only the stack lines that refer to the user's own files. If there are many, keeps only the innermost ones.
 fn own_lines(stack: &str) -> String {
     let own: Vec<String> = stack
         .lines()
@@ -94,8 +95,8 @@ fn own_lines(stack: &str) -> String {
     shown
 }
 
-/// Boa shows both the module's top level and unnamed functions as `<main> (file:line:column)`: keep only the place. If Boa
-/// does not know the place (`:?:?`), keep only the file.
+/// Simplifies a stack line. Boa shows both the module's top level and unnamed functions as `<main> (file:line:column)`, so we drop the name
+/// and keep only the location. If Boa does not know the line and column (`:?:?`), we keep only the file.
 fn without_name(line: &str) -> String {
     let line = line.replace(":?:?", "");
     match line.split_once("<main> (") {

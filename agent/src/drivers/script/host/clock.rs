@@ -1,29 +1,31 @@
-//! Measures how long a script has run, and decides when that is too long. This code runs in the host.
+//! Measures how long a script has run, and decides when that is too long. This code runs in the host, which is the parent of the child
+//! process that runs the script.
 //!
-//! bootstrap() may take half an hour, but nearly all of it is waiting: for machines, for a timer, for a person. So, except
-//! for the limit `whole`, time counts only while the script itself runs. The child reports when it starts to wait and when it continues. A
-//! script that runs and never reports a pause is in an endless loop.
+//! A script's bootstrap() may take half an hour, but it spends nearly all of that time waiting for machines, timers or the user. The limits
+//! therefore count only the time in which the script is running. The exception is `Bounds::whole`, which limits the elapsed time. The child
+//! reports when it starts to wait and when it continues. If a script runs for too long without a pause, we assume that it is in an endless
+//! loop.
 //!
 //! Scripts have low priority, and may have to wait for a processor on a busy machine. This waiting must not count as an endless loop, so we
-//! measure the CPU time of the script's process. When detecting endless loops, wall time matters only if the script gets almost no CPU
-//! time.
+//! measure the CPU time of the script's process. A much longer limit in wall time covers the case where the script gets almost no CPU time.
 
 use std::time::{Duration, Instant};
 
-/// If a script runs without a pause for this many times `Bounds::busy` in wall time, the host stops it, however little CPU time it got.
+/// The wall-time limit for running without a pause is `Bounds::busy` multiplied by this factor. At that limit the host stops the script,
+/// however little CPU time the script got.
 const STARVED_FACTOR: u32 = 6;
 
 /// Time limits of one load or hook.
 #[derive(Clone, Copy, Debug)]
 pub struct Bounds {
-    /// Running without a pause, in CPU time.
+    /// How much CPU time the script may use without a pause.
     pub busy: Duration,
-    /// Running in total, in CPU time.
+    /// How much CPU time the script may use in total.
     pub total: Duration,
-    /// From start to end, in wall time. `None`: no limit.
+    /// How much wall time may pass from start to end. `None`: no limit.
     pub whole: Option<Duration>,
     /// Whether time in which the script waits for the host counts towards `whole`. In cluster.js it does, because a node answers within a
-    /// bounded time. In client.js it does not, because a person may take long to answer.
+    /// bounded time. In client.js it does not, because the host may be waiting for the user to answer a question.
     pub asking_counts: bool,
 }
 
@@ -34,7 +36,7 @@ pub enum Verdict {
     TooLong,
 }
 
-/// A stopwatch: time spent, and since when it runs.
+/// A stopwatch. `spent` is the time measured up to the last stop, and `since` is the last start if the watch is running.
 #[derive(Clone, Copy, Debug, Default)]
 struct Watch {
     spent: Duration,
@@ -52,7 +54,7 @@ impl Watch {
         }
     }
 
-    /// When the watch reaches `limit`, if it keeps running.
+    /// The time at which the watch will reach `limit` if it keeps running.
     fn reaches(&self, limit: Duration) -> Option<Instant> {
         self.since.map(|since| since + limit.saturating_sub(self.spent))
     }
@@ -69,7 +71,7 @@ pub struct Look {
 #[derive(Clone, Debug)]
 pub struct Clock {
     bounds: Bounds,
-    /// When the current run without a pause began; `None` while the script waits.
+    /// When the script last started or resumed running; `None` while the script waits.
     turn: Option<Look>,
     /// CPU time of all earlier runs.
     spent: Duration,
@@ -78,13 +80,13 @@ pub struct Clock {
 }
 
 impl Clock {
-    /// Creates a clock for a script that runs now.
+    /// Creates a clock for a script that is currently running.
     pub fn new(bounds: Bounds, look: Look) -> Clock {
         let whole = Watch { spent: Duration::ZERO, since: Some(look.now) };
         Clock { bounds, turn: Some(look), spent: Duration::ZERO, last: look, whole }
     }
 
-    /// The script runs, or the host has just sent it something that makes it run.
+    /// Call this when the script reports that it is running, or when the host has sent it a message that wakes it.
     pub fn handle_busy(&mut self, look: Look) {
         self.last = look;
         self.turn.get_or_insert(look);
@@ -97,7 +99,7 @@ impl Clock {
         }
     }
 
-    /// `asked`: whether the script waits for an answer of the host.
+    /// `asked`: whether the script is waiting for an answer from the host.
     pub fn handle_asked(&mut self, asked: bool, now: Instant) {
         if asked && !self.bounds.asking_counts { self.whole.stop(now) } else { self.whole.start(now) }
     }
@@ -139,11 +141,11 @@ mod tests {
     #[test]
     fn waiting_for_the_host_does_not_count_and_each_limit_has_its_verdict() {
         let start = Instant::now();
-        // The script has a processor to itself: it gets CPU time whenever it runs.
+        // In this test, the script has a processor to itself: it gets CPU time whenever it runs.
         let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
         let mut clock = Clock::new(Bounds { busy: MS(100), total: MS(250), whole: Some(MS(10_000)), asking_counts: false }, at(0, 0));
         assert_eq!(clock.poll_deadline(), Some((start + MS(100), Verdict::Hung)));
-        // The script ran for 90 ms, waited an hour for the host, and ran for 90 ms again. So 70 ms of the total are left.
+        // Let the script run for 90 ms, wait an hour for the host, and run for another 90 ms. That leaves 70 ms of the total.
         clock.handle_waiting(at(90, 90));
         clock.handle_asked(true, start + MS(90));
         assert_eq!(clock.poll_deadline(), None);
@@ -163,12 +165,12 @@ mod tests {
         let start = Instant::now();
         let at = |ms: u64, cpu: u64| Look { now: start + MS(ms), cpu: MS(cpu) };
         let bounds = Bounds { busy: MS(100), total: MS(1000), whole: None, asking_counts: false };
-        // The script gets a fifth of a processor, beside other processes.
+        // First case: the script shares a processor with other processes, and gets a fifth of the CPU time.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(100, 27)));
         assert_eq!(clock.poll_deadline(), Some((start + MS(180), Verdict::Hung)));
         assert!(!clock.is_over(at(180, 43)) && clock.is_over(at(500, 107)));
-        // The script gets almost no CPU time: its process is stopped, or it sleeps where it cannot report that.
+        // Second case: the script gets almost no CPU time. Its process is stopped, or it is blocked and cannot report the pause.
         let mut clock = Clock::new(bounds, at(0, 7));
         assert!(!clock.is_over(at(599, 8)) && clock.is_over(at(600, 8)));
     }

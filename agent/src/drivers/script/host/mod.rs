@@ -1,7 +1,8 @@
-//! The interface to scripts for the rest of the program: load a script, call its hooks, get a value or an error that people can use.
+//! The interface through which the rest of the program loads a script and calls its hooks (exported functions). Each call returns a value
+//! or an error message for the user.
 //!
-//! The executor process may end at any time (idle, killed, or crashed by its script). A call uses the running process, or
-//! starts a new one and evaluates the module again.
+//! The script runs in a child process, the executor. The executor may end at any time, because it was idle, it was killed, or its script
+//! crashed it. A call uses the running process, or starts a new one and evaluates the module again.
 
 mod clock;
 mod cluster;
@@ -38,14 +39,14 @@ impl Exports {
     }
 }
 
-/// One script and, while there is one, the process that runs it.
+/// One script, and its executor process if one is running.
 pub struct ScriptHost {
     options: ScriptOptions,
     executor: Option<Executor>,
     file: Option<String>,
     /// The declarations of the last configure() of cluster.js.
     declared: Option<Declared>,
-    /// The exports that the last load has found.
+    /// The exports found by the last load.
     exports: Option<Exports>,
 }
 
@@ -77,10 +78,11 @@ impl ScriptHost {
         self.load_again(Mode::Client, ops).await
     }
 
-    /// Calls the exported function `hook`. If the executor has ended meanwhile, this first evaluates the module again, and
-    /// calls init() again if its cluster is an argument. So scripts must keep their state in the cluster, not in variables.
+    /// Calls the exported function `hook`. If the executor has ended since the last call, this function first evaluates the module again.
+    /// If the hook takes the cluster as an argument, init() is then called again too. So scripts must keep their state in the cluster, not
+    /// in variables.
     ///
-    /// Returns the hook's result as JSON; for `init`, the options of its cluster.
+    /// Returns the hook's result as JSON; for `init`, the options of the cluster that it returned.
     ///
     /// # Errors
     /// Any [`ScriptError`]. The next call then starts a new executor, except after [`ScriptError::Failed`].
@@ -128,14 +130,14 @@ impl ScriptHost {
         self.executor.as_ref().map(|executor| executor.state)
     }
 
-    /// Ends an executor that has already loaded something: an executor can load only one module graph.
+    /// Ends the executor if it has already loaded something, because an executor can load only one module graph.
     fn make_fresh(&mut self) {
         if self.state().is_some_and(|state| state != State::Fresh) {
             self.stop();
         }
     }
 
-    /// Makes sure that an executor runs and has loaded the module. Also calls init() if `needed` requires it.
+    /// Makes sure that an executor is running and has loaded the module. Also calls init() if `needed` requires it.
     async fn prepare(&mut self, needed: State, mode: Mode, ops: &dyn HostOps) -> Result<(), ScriptError> {
         if self.state() == Some(State::Working) {
             self.stop();
@@ -146,7 +148,7 @@ impl ScriptHost {
         if needed >= State::Initialized && self.state() == Some(State::Loaded) {
             match self.call_target(Target::Hook("init".to_owned()), Vec::new(), mode, ops).await {
                 Ok(_) => {}
-                // The executor has just exited because it was idle. The call that follows notices this too, and tries once more.
+                // The executor has just exited because it was idle. The next call notices this too, and retries once.
                 Err(Break::Idled) => {}
                 Err(Break::Error(e)) => return Err(e),
             }
@@ -268,13 +270,13 @@ impl ScriptHost {
 
     fn unexpected_answer(&mut self, hook: Option<String>) -> ScriptError {
         self.stop();
-        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "an answer to another request") }
+        ScriptError::Talk { place: self.place(hook), source: io::Error::new(io::ErrorKind::InvalidData, "it answered a different request") }
     }
 
     fn gone_error(&mut self, hook: Option<String>) -> ScriptError {
         ScriptError::Talk {
             place: self.place(hook),
-            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it ends immediately after its start"),
+            source: io::Error::new(io::ErrorKind::UnexpectedEof, "it exits immediately after starting"),
         }
     }
 }
@@ -287,8 +289,8 @@ impl Drop for ScriptHost {
 
 /// Turns a dead executor's exit status and its output on stderr into an error.
 fn exit_reason(place: Place, status: ExitStatus, words: String, limit_bytes: u64) -> Break {
-    // These are the texts of Rust's errors when memory runs out. The allocator prints the first and the last; a collection that gets too
-    // large prints the second.
+    // Rust prints one of these texts when memory runs out. "capacity overflow" comes from a collection that gets too large, and the other
+    // two come from the allocator.
     let out_of_memory = ["memory allocation of", "capacity overflow", "out of memory"].iter().any(|sign| words.contains(sign));
     Break::Error(match status.signal() {
         None if status.success() => return Break::Idled,

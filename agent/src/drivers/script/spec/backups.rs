@@ -42,13 +42,13 @@ fn volume(fields: &Fields) -> Result<Backup, String> {
     Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
 }
 
-/// GiB.
+/// Reads the option `disk`. Returns the size in GiB.
 fn disk(at: &str, value: &Value) -> Result<u32, String> {
     let gib = Some(size(at, value)?).filter(|bytes| bytes.is_multiple_of(1 << 30)).and_then(|bytes| u32::try_from(bytes >> 30).ok());
     gib.ok_or_else(|| "`disk` must be a whole number of GiB, like \"10GiB\"".into())
 }
 
-/// `None`: "wait".
+/// Reads the option `on_loss`. Returns the delay in milliseconds before a lost volume is restored, or `None` for the value "wait".
 fn on_loss(_: &str, value: &Value) -> Result<Option<u64>, String> {
     if value == "wait" {
         return Ok(None);
@@ -86,8 +86,8 @@ fn bucket(to: &str, fields: &Fields) -> Result<Bucket, String> {
     let path = to.strip_prefix("s3://").ok_or("`to` must be \"node\" or like \"s3://bucket/folder\"")?;
     let region = fields.read("region", text)?.unwrap_or_else(|| REGION.into());
     let endpoint = fields.read("endpoint", text)?.unwrap_or_else(|| format!("https://s3.{region}.amazonaws.com"));
-    // If `key` is a plain string, it may be the secret key itself, so no error message may show it. It becomes the empty name here, which
-    // `Backups::check` refuses.
+    // `key` must have the form `secret("name")`. If the user wrote a plain string instead, that string may be the secret key itself, so no
+    // error message may show it. We replace the string with an empty name, which `Backups::check` refuses.
     let key = fields.get("key").map_or(KEY, |key| key["secret"].as_str().unwrap_or_default());
     Ok(Bucket { path: path.trim_end_matches('/').into(), endpoint: endpoint.trim_end_matches('/').into(), region, key: key.into() })
 }
@@ -102,9 +102,9 @@ mod tests {
         assert_eq!(read(&json!({ "volumes": { "data": { "backup": true, "on_loss": "wait" } }, "backups": { "to": "node" } })), Ok(None));
         let volumes = json!({ "a": { "backup": false }, "b": { "backup": { "every": "6h", "before": ["sync"], "skip": ["*.tmp"] } } });
         let read = read(&json!({ "volumes": volumes, "backups": { "to": "s3://b/f/", "region": "eu-west-1" } }));
-        let backups = read.expect("the options are valid").expect("they change something");
+        let backups = read.expect("the options are valid").expect("the options differ from the defaults");
         assert_eq!(["a", "b", "c"].map(|name| backups.of(name).every_ms), [None, Some(21_600_000), Some(86_400_000)]);
-        let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names one");
+        let Bucket { path, endpoint, key, .. } = backups.bucket.expect("`to` names a bucket");
         assert_eq!([path, endpoint, key], ["b/f", "https://s3.eu-west-1.amazonaws.com", "s3"]);
     }
 

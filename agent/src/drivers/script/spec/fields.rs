@@ -5,12 +5,13 @@ use std::collections::BTreeMap;
 use crate::model::duration::duration_ms;
 use serde_json::{Map, Value};
 
-/// Ten years; a longer duration is a mistake.
+/// Ten years. A longer duration is assumed to be a mistake.
 const DURATION_MS_MAX: f64 = 3650.0 * 86_400_000.0;
 /// Messages show at most this much of a wrong value.
 const SHOWN_CHARS_MAX: usize = 60;
 
-/// An object, and its path in the spec: empty (the spec itself), or like `stop.`.
+/// An object inside a service's spec, with the path that error messages use for it. The path is a prefix like `stop.`, and is empty for the
+/// spec itself.
 pub struct Fields<'a> {
     values: &'a Map<String, Value>,
     path: String,
@@ -48,7 +49,7 @@ impl<'a> Fields<'a> {
 
 pub fn text(at: &str, value: &Value) -> Result<String, String> {
     match value.as_str() {
-        // The kernel ends a program's arguments and variables at a NUL (execve(2)).
+        // The kernel treats NUL as the end of an argument or environment variable (execve(2)).
         Some(text) if text.contains('\0') => Err(format!("`{at}` contains a NUL character, which a program cannot receive")),
         Some(text) => Ok(text.to_owned()),
         None => Err(format!("`{at}` must be a string, not {}", shown(value))),
@@ -89,7 +90,7 @@ pub fn one_of<'a>(at: &str, value: &Value, choices: &[&'a str]) -> Result<&'a st
     found.copied().ok_or_else(|| format!("`{at}` must be one of {}, not {}", listed.join(", "), shown(value)))
 }
 
-/// Milliseconds.
+/// Reads a duration, and returns it in milliseconds.
 pub fn duration(at: &str, value: &Value) -> Result<u64, String> {
     let ms = value.as_f64().or_else(|| duration_ms(value.as_str()?).map(|ms| ms as f64)).filter(|ms| (0.0..=DURATION_MS_MAX).contains(ms));
     ms.map(|ms| ms.round() as u64)

@@ -1,8 +1,9 @@
 //! Parses and strictly validates the services and keys that a script declares.
 //!
-//! An unknown field is probably a typo, which would be hard to find if we ignored it: refuse it by name. Also refuse fields that only later
-//! versions support. The executor checks each spec during the script's call, so that the error names the script's line. The host checks the
-//! spec again. Each part of a spec has its own file.
+//! A spec is the object that declares a service. An unknown field in it is probably a typo, which would be hard to find if we ignored it.
+//! So we refuse the field, and name it in the error. We also refuse fields that only later versions support. The child process that runs
+//! the script checks each spec as soon as the script declares it, so that an error can point to the line in the script. The parent process
+//! then checks the spec again. Each part of a spec has its own file.
 
 mod after;
 pub mod backups;
@@ -29,7 +30,7 @@ use crate::model::{
     service::{self, ServiceSpec},
 };
 
-/// The fields that every service may have. `container::KNOWN` has those of services with an image.
+/// The fields that every service may have. `container::KNOWN` lists the additional fields of services with an image.
 const KNOWN: &[&str] = &[
     "command", "cwd", "user", "stop", "env", "replicas", "ports", "memory", "cpus", "place", "restart", "health", "update", "after",
     "links", "external", "schedule", "public",
@@ -38,7 +39,7 @@ const KNOWN: &[&str] = &[
 const LATER: &[&str] = &[];
 
 /// # Errors
-/// A sentence that names the service, the field, and its allowed values.
+/// The spec is invalid. The message names the service, the field, and the field's allowed values.
 pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
     if !service::is_new_name(name) {
         let rule = format!("1 to {NAME_BYTES_MAX} letters, digits, `-` and `_`, and not begin with `-`");
@@ -53,7 +54,7 @@ pub fn parse(name: &str, value: &Value) -> Result<ServiceSpec, String> {
 }
 
 /// # Errors
-/// A sentence that says which keys are allowed.
+/// The key is invalid. The message says which keys are allowed.
 pub fn check_key(key: &str) -> Result<(), String> {
     if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {
         return Err(format!("a key must have 1 to {KEY_BYTES_MAX} printable bytes, not `{}`", cut(&key.escape_debug().to_string())));
@@ -138,7 +139,7 @@ mod tests {
     fn an_error_names_the_field_and_the_allowed_values() {
         let table = [
             (json!("web"), "service `web`: the spec must be an object with command, cwd, user,"),
-            (json!({}), "service `web`: `command` is missing: a list of the program and its arguments; or name an `image`"),
+            (json!({}), "service `web`: `command` is missing: list the program and its arguments, or name an `image`"),
             (json!({ "command": "web" }), "`command` must be a list of strings, not \"web\""),
             (json!({ "command": [] }), "`command` must have 1 to 128 parts; the first one is the program"),
             (json!({ "command": ["web", 8080] }), "`command[1]` must be a string, not 8080"),

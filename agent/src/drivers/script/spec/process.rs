@@ -1,4 +1,4 @@
-//! Reads the fields that describe the process of each copy: its program, folder, user and environment, and how to stop it.
+//! Reads the fields that describe the process that each task runs: its program, folder, user and environment, and how to stop it.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ use crate::model::{
 };
 
 pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
-    // An image names a program itself, and an external service has none.
+    // `command` is optional in two cases: an image has a default command, and an external service runs no program.
     let has_image = fields.get("image").or(fields.get("build")).or(fields.get("external")).is_some();
     match fields.get("command") {
         Some(command) => {
@@ -31,7 +31,7 @@ pub fn read(fields: &Fields, spec: &mut ServiceSpec) -> Result<(), String> {
             }
         }
         None if has_image => {}
-        None => return Err("`command` is missing: a list of the program and its arguments; or name an `image`".into()),
+        None => return Err("`command` is missing: list the program and its arguments, or name an `image`".into()),
     }
     if (spec.command.first().is_none_or(String::is_empty) && !has_image) || spec.command.len() > COMMAND_ARGUMENTS_MAX {
         return Err(format!("`command` must have 1 to {COMMAND_ARGUMENTS_MAX} parts; the first one is the program"));

@@ -1,4 +1,4 @@
-//! Values that are a text or `secret("name")`.
+//! Reads values in a service's spec that may be either a plain string or `secret("name")`.
 
 use std::collections::BTreeMap;
 
@@ -8,11 +8,11 @@ use super::fields::{Fields, cut, shown, text};
 use crate::model::{container::Content, secret::is_secret_name};
 
 pub fn contents(at: &str, value: &Value) -> Result<BTreeMap<String, Content>, String> {
-    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of texts, not {}", shown(value))) };
+    let Value::Object(entries) = value else { return Err(format!("`{at}` must be an object of strings, not {}", shown(value))) };
     entries.iter().map(|(name, value)| Ok((name.clone(), content(&format!("{at}.{}", cut(name)), value)?))).collect()
 }
 
-/// A list of texts and secrets.
+/// Reads a list whose items are strings or secrets.
 pub fn words(at: &str, value: &Value) -> Result<Vec<Content>, String> {
     let Value::Array(items) = value else { return Err(format!("`{at}` must be a list of strings, not {}", shown(value))) };
     items.iter().enumerate().map(|(i, item)| content(&format!("{at}[{i}]"), item)).collect()

@@ -1,8 +1,8 @@
 //! Decides which calls of one project's script are due, and handles their results.
 //!
-//! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed
-//! keys call the functions that `configure` registered. If a call fails, people see the error; `configure`, `leader` and timers run
-//! again later.
+//! `configure` runs once for each term and each version of the modules, and `leader` once for each term. Timers, events and changed keys
+//! call the functions that `configure` registered. If a call fails, the status shows the error. After a failure, `configure`, `leader` and
+//! timers are retried later.
 
 use super::{Running, json};
 use crate::{
@@ -36,7 +36,8 @@ const REST_MS_MIN: u64 = 200;
 #[derive(Default)]
 pub(super) struct Timetable {
     pub project: Project,
-    /// Set after this node has stopped leading: the term in which it led. Only the queued `follower` hooks remain to be called.
+    /// The term in which this node led. Set only after it has stopped leading. If it is set, only the queued `follower` hooks remain to be
+    /// called.
     pub term_over: Option<u64>,
     pub running: Option<Running<Hook>>,
     pub queue: VecDeque<Hook>,
@@ -46,15 +47,15 @@ pub(super) struct Timetable {
     /// Consecutive failures of the hooks that must succeed once (`configure`, `leader`), and when to try again.
     failures: u32,
     retry_at: u64,
-    /// The hook that caused the error that people see: its success clears the error.
+    /// The hook that caused the error in the status. The error is cleared when this hook succeeds.
     failing: Option<Hook>,
     registered: Vec<Registration>,
-    /// When each `every` timer is due next, and its consecutive failures.
+    /// When each `every` timer is due next, and how many times in a row it has failed.
     timers: BTreeMap<u32, u64>,
     timer_failures: BTreeMap<u32, u32>,
-    /// The newest event that was checked.
+    /// The id of the newest event that was checked for listeners.
     event: u64,
-    /// Watched keys, and the version of each that was last seen.
+    /// The watched keys, each with its last seen version.
     keys: BTreeMap<String, Option<u64>>,
     dropped: u64,
 }
@@ -98,7 +99,7 @@ impl Replica {
         timetable.loaded = modules;
     }
 
-    /// Queues the calls that are due now because of timers, events and keys.
+    /// Queues the calls that timers, events and changed keys have triggered.
     pub(super) fn queue_due_calls(&mut self, timetable: &mut Timetable) {
         let now = self.now.mono;
         let mut due: Vec<(u32, String)> = Vec::new();
@@ -138,7 +139,8 @@ impl Replica {
         }
     }
 
-    /// A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is dropped.
+    /// Queues a call. A timer call is dropped if the previous one is still queued or running. If the queue is full, the oldest call is
+    /// dropped.
     fn enqueue(&mut self, timetable: &mut Timetable, hook: Hook) {
         let running = timetable.running.iter().map(|running| &running.request);
         let is_tick = matches!(&hook, Hook::Registered { number, .. } if timetable.timers.contains_key(number));
@@ -159,7 +161,7 @@ impl Replica {
         timetable.queue.push_back(hook);
     }
 
-    /// `configure` or `leader`, if it is due now: they run before all queued calls.
+    /// Returns `configure` or `leader` if one of them is due now. These two hooks run before all queued calls.
     pub(super) fn due_once(&self, timetable: &Timetable) -> Option<Hook> {
         let (term, set) = (self.script.term?, timetable.loaded.as_ref()?);
         if self.now.mono < timetable.retry_at {
@@ -209,7 +211,7 @@ impl Replica {
             timetable.timers.remove(number);
         }
         if hook == Hook::Configure {
-            // Earlier failures belong to a script that is no longer in force.
+            // Earlier failures belong to a script that is no longer loaded.
             timetable.failing = None;
         }
         match hook {
@@ -255,8 +257,8 @@ impl Replica {
     fn declare(&mut self, timetable: &mut Timetable, version: u64, declaration: Declaration) {
         let bytes = codec::encode(&declaration).len();
         if bytes > DECLARATION_BYTES_MAX {
-            // The declaration is too large for the log. The proposal would be refused and repeated, but people would not see why. So report
-            // the error here.
+            // The declaration is too large for the log. The proposal would be refused and repeated, but the user would not see why. So
+            // report the error here.
             let why = format!("the declaration has {bytes} bytes, but at most {DECLARATION_BYTES_MAX} are allowed");
             return self.cannot_declare(timetable, why);
         }
@@ -268,7 +270,7 @@ impl Replica {
 
     pub(super) fn cannot_declare(&mut self, timetable: &mut Timetable, why: String) {
         self.hook_failed(timetable, Hook::Configure, why);
-        // The same declaration would be refused again, so wait for other modules or a reload.
+        // The same declaration would be refused again, so wait for new modules or a reload.
         timetable.retry_at = u64::MAX;
     }
 
@@ -298,7 +300,7 @@ impl Replica {
         let refused = self.propose(None, Some(term), Command::within(timetable.project.clone(), change)).err();
         let why = match refused {
             Some(Refusal::NoRoom(taken)) => Some(no_room(taken)),
-            Some(Refusal::NotYet) => Some(format!("the script declares what older programs cannot read: {NOT_YET}")),
+            Some(Refusal::NotYet) => Some(format!("the script uses a feature that older programs cannot read: {NOT_YET}")),
             _ => None,
         };
         if let Some(why) = why.filter(|_| declares) {
@@ -312,7 +314,7 @@ impl Replica {
     }
 }
 
-/// An event in the form that a project's script gets, with the short names that the script uses. `None` for events of other projects.
+/// Converts an event for a project's script, which uses short names. Returns `None` for events of other projects.
 fn event_for_project(project: &Project, event: &Event) -> Option<Event> {
     let subject = match event.project() {
         None => event.subject.clone(),

@@ -9,8 +9,8 @@ use crate::drivers::provider::{Provider as _, ProviderError};
 use sigv4_ec2::{ErrorCode, Instance, Peer, Rule};
 
 impl AwsProvider {
-    /// Whether AWS shows anything of this cluster: its security group, an address, or a machine, even one that has ended.
-    /// With another account's credentials, or in another region, it shows nothing.
+    /// Whether AWS shows any resource of this cluster: its security group, an address, or a machine, even one that has ended.
+    /// With another account's credentials, or in another region, AWS shows nothing.
     pub fn sees_anything(&self) -> Result<bool, ProviderError> {
         if self.group()?.is_some() || !self.addresses()?.is_empty() {
             return Ok(true);
@@ -19,9 +19,9 @@ impl AwsProvider {
         Ok(!listed.is_empty())
     }
 
-    /// Removes everything except the security groups, and calls `tell` for each thing removed. Returns true if nothing is
-    /// left that costs money. `names_role`: a person named the nodes' role, so the caller may lack the permission to look
-    /// at roles.
+    /// Removes everything except the security groups, and calls `tell` for each thing removed. Returns true if nothing is left that costs
+    /// money. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials may lack
+    /// the permission to read roles.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -78,8 +78,9 @@ impl AwsProvider {
         Ok(all_gone)
     }
 
-    /// Even if a person named a role, we may have created our own role earlier, so look for it. If the caller lacks the permission to look
-    /// for it, we have created none.
+    /// Removes the role and the instance profile that we created. Even if the user has configured another role, we may have created ours
+    /// earlier, so look for it. If the credentials lack the permission to look, they cannot have created a role either, so ignore that
+    /// error.
     fn remove_own_profile(&self, names_role: bool) -> Result<bool, ProviderError> {
         match self.remove_profile() {
             Err(error) if names_role && error::is_denied(&error) => Ok(false),
@@ -107,8 +108,9 @@ impl AwsProvider {
         Ok(all_gone)
     }
 
-    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to them. A group
-    /// cannot be deleted while it is in use. Other users, for example load balancers, are not found.
+    /// Lists the resources outside the cluster that use its security groups: instances, and other groups whose rules refer to our groups. A
+    /// group cannot be deleted while it is in use. This function does not find other kinds of resource that use a group, such as load
+    /// balancers.
     ///
     /// # Errors
     /// A request to AWS failed.

@@ -1,4 +1,4 @@
-//! The key to log in to the first machine, and what the machines themselves may do in AWS.
+//! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
 
 use super::super::{AwsProvider, error::aws_error, parameter, tags};
 use crate::drivers::provider::ProviderError;
@@ -8,11 +8,11 @@ use std::collections::BTreeMap;
 const POLICY: &str = "disco";
 
 impl AwsProvider {
-    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If that name exists already,
-    /// compares the keys.
+    /// Imports the public key (a line of OpenSSH's format) into EC2, under the cluster's name. If a key pair with that name exists already,
+    /// checks that it has the same key.
     ///
     /// # Errors
-    /// The text is not a key, or another key has the name.
+    /// The text is not a key, or a different key already has that name.
     pub fn ensure_key_pair(&self, public: &str) -> Result<String, ProviderError> {
         let key = PublicKey::parse(public).map_err(|error| ProviderError::Answer { what: error.to_string() })?;
         let name = self.name();
@@ -32,15 +32,16 @@ impl AwsProvider {
         }
     }
 
-    /// The cluster's key pair, if it exists. Searches with a filter, because EC2 returns an error for a name that does not exist.
+    /// The cluster's key pair, if it exists. Searches with a filter, because a lookup by name fails if the name does not exist.
     pub(super) fn key_pair(&self) -> Result<Option<sigv4_ec2::KeyPair>, ProviderError> {
         let named = sigv4_ec2::Filter::new("key-name", [self.name()]);
         let found = self.client.describe_key_pairs(&[], &[named]).map_err(|e| aws_error("look for the key pair", e))?;
         Ok(found.into_iter().next())
     }
 
-    /// Creates the instance profile that a node needs when it leads. It allows launching machines with these parameters, starting, stopping
-    /// and ending those of this cluster, moving its address, and managing the disks of its volumes. Its other permissions only read.
+    /// Creates the instance profile that a node needs when it is the leader. The profile allows launching machines with these parameters.
+    /// It also allows starting, stopping and terminating this cluster's machines, moving the cluster's public address, and managing
+    /// the disks of its volumes. Its other permissions are read-only.
     pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);
@@ -67,7 +68,8 @@ impl AwsProvider {
         put.map_err(|error| aws_error("set the permissions of the nodes' role", error))
     }
 
-    /// If the profile exists already, an earlier delivery of this same request created it, and its answer was lost.
+    /// Creates the instance profile. A "duplicate" error means that this request was retried after its first answer was lost, so the
+    /// function returns the existing profile.
     fn make_profile(&self, name: &str) -> Result<InstanceProfile, Error> {
         match self.client.create_instance_profile(name, &self.own_tags()) {
             Err(error) if error.is_duplicate() => self.client.instance_profile(name)?.ok_or(error),

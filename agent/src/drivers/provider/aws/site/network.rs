@@ -9,7 +9,7 @@ use sigv4_ec2::{Address, Peer, Rule, SecurityGroup};
 use std::{collections::BTreeSet, net::Ipv4Addr, time::Duration};
 
 pub(super) const SSH: u16 = 22;
-/// Amazon's own service that answers with the caller's address.
+/// An Amazon service that returns the caller's IP address.
 const CALLER: &str = "https://checkip.amazonaws.com/";
 const ASK_MAX: Duration = Duration::from_secs(10);
 
@@ -40,20 +40,21 @@ impl PortChanges {
 }
 
 impl AwsProvider {
-    /// The cluster's security group, if there is one. Names are unique, but several groups may have our tag: take the one
-    /// with the smallest id, so that every caller finds the same one.
+    /// The cluster's security group, if there is one. Several groups with different names may have our tag. In that case, this function
+    /// takes the group with the smallest id, so that every caller finds the same group.
     pub(in super::super) fn group(&self) -> Result<Option<SecurityGroup>, ProviderError> {
         let found =
             self.client.describe_security_groups(&[], &[self.cluster_filter()]).map_err(|e| aws_error("look for the security group", e))?;
         Ok(found.into_iter().min_by(|a, b| a.id.cmp(&b.id)))
     }
 
-    /// The cluster's security group; creates it if needed. Lets the nodes reach each other's port. A new group lets in nothing else.
+    /// Returns the cluster's security group, creating it if needed, and lets the nodes reach each other at the nodes' port. A new group
+    /// allows no other inbound traffic.
     ///
     /// `vpc`: the network for a new group; `None`: the account's default network.
     ///
     /// # Errors
-    /// A group with that name exists that is not ours, or EC2 fails.
+    /// The name is taken by a group that is not ours, or EC2 fails.
     pub fn ensure_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
         let id = match self.group()? {
             Some(group) => group.id,
@@ -102,7 +103,7 @@ impl AwsProvider {
         Ok(changes)
     }
 
-    /// Lets these addresses reach port 22. This is needed only to install the first node, and for a takeover.
+    /// Lets these addresses reach port 22. This is needed only to install the first node, and to take over an existing cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
         self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open port 22", e))
@@ -135,7 +136,8 @@ impl AwsProvider {
         self.client.revoke_ingress(group, &open).map_err(|e| aws_error("close port 22", e))
     }
 
-    /// The cluster's public address; allocates one if needed. If there are several, because an answer was lost, releases the unused ones.
+    /// Returns the cluster's public address, allocating one if needed. If an answer from EC2 was lost, several addresses may have been
+    /// allocated. This function releases the extra ones unless they are in use.
     pub fn ensure_address(&self) -> Result<PublicAddress, ProviderError> {
         let mut found = self.addresses()?;
         if found.is_empty() {

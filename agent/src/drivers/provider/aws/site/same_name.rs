@@ -1,4 +1,4 @@
-//! Finds a cluster by its name, and gets access to its machines with nothing but the rights of the AWS account.
+//! Finds a cluster by its name, and gets access to its machines using only the credentials of the AWS account.
 
 use super::{
     super::{AwsProvider, error::aws_error, tags},
@@ -11,7 +11,8 @@ use std::collections::BTreeSet;
 impl AwsProvider {
     /// Finds the other clusters in the region that have the same name as this one and still have a machine that is not terminated.
     ///
-    /// The search begins with security groups, because the role of a node cannot create or tag one.
+    /// The search begins with security groups, because their tags can be trusted: the nodes' IAM role cannot create or tag a security
+    /// group, so a compromised node cannot fake one.
     pub fn others_with_this_name(&self) -> Result<Vec<ClusterId>, ProviderError> {
         let wrong = |error| aws_error("look for clusters with the same name", error);
         let tagged = [Filter::new("tag-key", [tags::CLUSTER])];
@@ -37,7 +38,7 @@ impl AwsProvider {
             .ok_or_else(|| ProviderError::Answer { what: format!("this account has no security group of cluster {}", self.cluster) })
     }
 
-    /// The user to log in as on this instance. If its image was deleted, this is the user of the default image.
+    /// The user to log in as on this instance. If its image was deleted, returns the user of the default image.
     pub fn user_of(&self, id: &str) -> Result<&'static str, ProviderError> {
         let found = match self.client.describe_images(&[self.instance_of_cluster(id)?.image], &[], &[]) {
             Err(error) if error.code().is_some_and(|code| code.as_str().starts_with("InvalidAMIID.")) => Vec::new(),
@@ -46,7 +47,7 @@ impl AwsProvider {
         Ok(found.first().map_or("ubuntu", |image| login(&image.name)))
     }
 
-    /// Lets `user` log in to this instance with this public key for a minute.
+    /// For the next minute, lets `user` log in to this instance with this public key.
     pub fn send_key(&self, id: &str, user: &str, key: &str) -> Result<(), ProviderError> {
         self.client.send_ssh_public_key(id, user, key).map_err(|e| aws_error(format!("send a key to instance `{id}`"), e))
     }

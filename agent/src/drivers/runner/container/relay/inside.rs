@@ -1,4 +1,4 @@
-//! Sets up the container's side, from inside of its network namespace.
+//! Sets up the container's side of the relay, from inside the container's network namespace.
 //!
 //! The container has only the interface `lo`. When the container connects to an outside address, an nftables rule redirects the connection
 //! to the relay.
@@ -13,12 +13,14 @@ use std::{
     net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket},
 };
 
-/// The container's address. All containers without root have the same one: their networks are not connected.
+/// The container's address. All rootless containers have the same address. This causes no conflict, because their networks are not
+/// connected.
 pub const OWN: Ipv4Addr = Ipv4Addr::new(10, 77, 0, 2);
-/// The address of the node, and of a name server, as the container sees it.
+/// The address at which the container reaches both the node and a name server.
 pub const GATEWAY: Ipv4Addr = veth::GATEWAY;
 
-/// Loopback addresses that stay in the container: 127.0.0.0/10. Nodes of a cluster on one machine have higher ones.
+/// Loopback addresses that stay in the container: 127.0.0.0/10. Higher loopback addresses go to the relay, because the nodes of a local
+/// cluster use them.
 const LOOPBACK: ([u8; 4], [u8; 4]) = ([255, 192, 0, 0], [127, 0, 0, 0]);
 
 /// Returns the sockets to which the container's connections and its DNS requests go.
@@ -34,8 +36,8 @@ pub fn set_up() -> Result<(TcpListener, UdpSocket), String> {
     };
     let (connections, names, ports) = open().map_err(cannot("open a socket in its network"))?;
     if let Err(error) = redirect(ports.0, ports.1) {
-        // Not fatal: the container still answers at its ports.
-        eprintln!("disco: this container reaches no other addresses, because this machine has no nftables: {error}");
+        // Not fatal: the container can still be reached at its ports.
+        eprintln!("disco: this container cannot reach other addresses, because this machine has no nftables: {error}");
     }
     Ok((connections, names))
 }

@@ -7,9 +7,9 @@ use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream},
 };
 
-/// The name server if /etc/resolv.conf names none (resolv.conf(5)).
+/// The name server to use if /etc/resolv.conf lists none (resolv.conf(5)).
 const NAME_SERVER: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-/// The port of name servers.
+/// The DNS port.
 const NAMES: u16 = 53;
 
 #[derive(Clone, Copy, Debug)]
@@ -35,7 +35,7 @@ impl Target {
     pub fn fixed(self) -> SocketAddr {
         match self {
             Target::Inside(port) => port,
-            // Read it each time: a laptop gets other name servers in another network.
+            // Read the file each time, because the name servers change, for example when a laptop moves to another network.
             Target::NameServer | Target::Outside { .. } => name_server(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default()),
         }
     }
@@ -46,12 +46,12 @@ fn name_server(settings: &str) -> SocketAddr {
     SocketAddr::new(named.unwrap_or(NAME_SERVER), NAMES)
 }
 
-/// Translates an address as the container sees it into the real address.
+/// Translates an address from the container's view to the real address.
 fn beyond(wanted: SocketAddr, host: IpAddr) -> Option<SocketAddr> {
     match wanted.ip() {
         address if address != IpAddr::V4(GATEWAY) => Some(wanted),
         _ if wanted.port() == NAMES => Some(Target::NameServer.fixed()),
-        // An unspecified address would lead to services that listen on 127.0.0.1 only.
+        // Refuse if `host` is unspecified (0.0.0.0). Connecting to that address would reach services that listen only on 127.0.0.1.
         _ => (!host.is_unspecified()).then(|| SocketAddr::new(host, wanted.port())),
     }
 }
