@@ -280,7 +280,7 @@ impl World {
         }
         state.disk_volumes().find_map(|one| {
             let (number, disk) = (one.volume.number, one.disk);
-            let has_node = state.nodes.keys().any(|node| state.check_can_go(disk, *node).is_ok());
+            let has_node = state.machines().filter_map(|machine| machine.id.as_ref()).any(|id| self.zone_of(id) == disk.zone);
             let is_at_rest = match disk.step {
                 DiskStep::Ready if one.is_named => {
                     disk.moves_to.is_none() && self.host_of(one.volume.node).is_some_and(|host| self.device_on(host, number).is_some())

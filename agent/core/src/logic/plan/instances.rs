@@ -135,6 +135,10 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for instance in input.state.instances.values().filter(|i| !i.ended()) {
         every_ms = every_ms.min(describe_interval_ms(input, instance));
     }
+    // A disk may be waiting for a machine whose zone is not known yet.
+    if input.state.needs_disks() && input.state.machines().any(|machine| machine.site.is_none()) {
+        every_ms = every_ms.min(DESCRIBE_ALERT_MS);
+    }
     // After a recovery from a lost majority, ask the provider at once, and ask often while there are machines to end.
     let is_blind = input.state.epoch > 0 && input.observed.described_at().is_none();
     if input.state.epoch > 0 && billed_strays(input) > 0 {
