@@ -182,8 +182,8 @@ pub enum Input {
         /// This node's Raft seat has left the group, so the node must give it up.
         leave_seat: Option<MemberId>,
     },
-    /// A member that knows no leader has answered this node's report with a list of all members.
-    MembersNamed(Vec<Peer>),
+    /// A member that knows no leader has answered this node's report with a list of all members, and the facts of its log.
+    MembersNamed(Vec<Peer>, LogFacts),
     /// A member has answered this node's report. This input comes before `ReportAnswered`.
     LogSeen(NodeId, LogFacts),
     /// The given node has refused this node's report with the code `DOUBLED`. `None`: a seed with an unknown id refused it. This input

@@ -215,4 +215,14 @@ fn if_all_machines_are_ending_and_none_can_be_launched_the_leader_lets_the_other
     assert!(!shrinks(&play), "a new machine can be launched, so the voters wait for it");
     play.state.settings.max_nodes = 3;
     assert!(shrinks(&play), "{:?}", play.decide());
+    play.state.settings.max_nodes = 2;
+    assert!(shrinks(&play), "{:?}", play.decide());
+}
+
+#[test]
+fn voters_stay_while_an_ending_worker_is_about_to_make_room_for_a_new_machine() {
+    let mut play = play(&[(1, READY, Some(1)), (2, READY, Some(2)), (3, READY, Some(3)), (4, READY, None)], &[1, 2, 3], &[]);
+    (1..=4).for_each(|id| play.instance(id).desired = InstanceDesired::Terminated);
+    play.state.settings.max_nodes = 4;
+    assert!(!play.decide().iter().any(|decision| matches!(decision, Decision::Change(_))), "{:?}", play.decide());
 }

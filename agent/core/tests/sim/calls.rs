@@ -368,10 +368,10 @@ impl World {
                 let input = Input::ReportAnswered { leader, managers, removed, orders, authorities, leave_seat };
                 self.report_ends(reporting, Some(input));
             }
-            Some(Answer::Leaderless { members, .. }) => {
+            Some(Answer::Leaderless { members, log }) => {
                 let other_members = members.iter().filter(|peer| peer.node != reporting.report.node);
                 reporting.left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
-                self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members) });
+                self.at(self.now, Event::Tell { host, life, input: Input::MembersNamed(members, log) });
                 self.report_goes_on(reporting);
             }
             Some(Answer::Refused { code: "removed", .. }) => self.report_ends(reporting, Some(Input::Removed)),

@@ -10,6 +10,7 @@ use crate::{
     counts::Count,
     leases::Restores,
     mutants::Mutant,
+    services::is_ready_for_older,
     tasks::TaskStep,
     world::{Event, World},
 };
@@ -147,8 +148,9 @@ impl Volumes {
         self.users.retain(|number, _| after.tasks.contains_key(number));
         self.replaced.retain(|number, _| after.tasks.contains_key(number));
         if let Command::TaskStop(number) = command
-            && !self.was_planned_for_former_version(after, *number)
             && let Some(image) = new_image(after, *number)
+            // The leader may have planned the stop just before the newest declaration, when the node had the image that was wanted then.
+            && !(after.stamp_ms <= self.declared_ms + PLANNED_WITHIN_MS && is_ready_for_older(after, *number))
         {
             self.replaced.entry(*number).or_insert(image);
         }
@@ -167,12 +169,6 @@ impl Volumes {
             let taken = volumes.iter().find(|volume| used.contains(volume) && !declared.contains(volume) && !has_left(**volume));
             assert!(taken.is_none(), "violation: {service} gets volume {taken:?}, which task {} of {user} still uses", number.0);
         }
-    }
-
-    /// Whether the leader may have planned this task's stop just before the newest declaration, when the node had the next image.
-    fn was_planned_for_former_version(&self, state: &State, number: TaskNumber) -> bool {
-        let Some(task) = state.tasks.get(&number).filter(|_| state.stamp_ms <= self.declared_ms + PLANNED_WITHIN_MS) else { return false };
-        task.seen.ready_for.is_some_and(|version| state.services.get(&task.service).is_some_and(|service| version < service.version))
     }
 
     fn data_at_rest(&self, volume: u64) -> String {

@@ -207,3 +207,9 @@ pub fn is_whim(op: &Op) -> bool {
 pub fn copies(rng: &mut Rng) -> u64 {
     rng.between(0, 5)
 }
+
+/// Whether the task's node has fetched the image of a version of the service that has been superseded since.
+pub fn is_ready_for_older(state: &State, number: TaskNumber) -> bool {
+    let task = &state.tasks[&number];
+    task.seen.ready_for.is_some_and(|version| version < state.services[&task.service].version)
+}

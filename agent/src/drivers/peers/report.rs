@@ -35,8 +35,8 @@ const DETOUR_FOR: Duration = Duration::from_secs(10);
 
 /// Sends the report to the nodes in `try_in_order`, one after the other, until a manager answers. A node may answer with just the leader's
 /// address. We then try the leader next, and fall back to returning that address if no manager answers. If we do not know which node is at
-/// an address, we cannot verify the answer. We then take only the managers' ids and addresses from it, and ask those managers directly,
-/// verifying their identity. The addresses in `others` are tried last, and the nodes there must prove that they are managers.
+/// an address, the server there must prove that it is a manager. We take no orders from such a server: we ask the managers that it names
+/// directly, and verify their identity. The addresses in `others` are tried last, and the nodes there must also prove that they are managers.
 pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<ManagerAddress>, others: Vec<ManagerAddress>) -> Input {
     let mut report = report.clone();
     let managers: Vec<NodeId> = try_in_order.iter().filter_map(|way| way.node).collect();
@@ -61,7 +61,6 @@ pub(super) async fn send(peers: &Peers, report: &Report, try_in_order: Vec<Manag
             Ok(Input::ReportAnswered { leader: None, managers, .. }) => {
                 let other_members = managers.iter().filter(|peer| peer.node != report.node);
                 left.extend(other_members.map(|peer| ManagerAddress::to(peer.node, peer.address.clone())));
-                peers.0.replica.report(Input::MembersNamed(managers));
             }
             Ok(Input::ReportAnswered { leader: Some((leader, at)), managers, .. }) if way.node.is_none() => {
                 // If the answer names managers, the leader itself has answered. It may be reachable only at this address, and not at the
@@ -148,8 +147,8 @@ impl Peers {
 async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Status> {
     let channel = peers.channel_to(visit);
     let reply = channel.peer_client().report(to_proto::report(report)).await?.into_inner();
+    let mut log: LogFacts = from_proto::records("log", &reply.log)?;
     if let Some(node) = visit.way.node {
-        let mut log: LogFacts = from_proto::records("log", &reply.log)?;
         // An older release does not set `log.leads`, so derive the value from the reply. Only a leader names both the leader and the
         // managers.
         let leads = !reply.leader.is_empty() && !reply.managers.is_empty();
@@ -159,7 +158,11 @@ async fn ask(peers: &Peers, report: &Report, visit: &Visit) -> Result<Input, Sta
         }
         peers.0.replica.report(Input::LogSeen(node, log));
     }
-    answered(reply)
+    let answer = answered(reply)?;
+    if let Input::ReportAnswered { leader: None, managers, .. } = &answer {
+        peers.0.replica.report(Input::MembersNamed(managers.clone(), log));
+    }
+    Ok(answer)
 }
 
 fn answered(reply: v1::ReportReply) -> Result<Input, Status> {

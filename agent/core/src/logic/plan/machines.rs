@@ -158,10 +158,14 @@ pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
     only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }
 
-/// Whether all machines are ending, but there are so many of them that `max_nodes` allows no launch of a replacement.
+/// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and none can end because all have seats.
 pub(super) fn are_all_in_the_way(input: &PlanInput) -> bool {
     let (state, now) = (input.state, input.launches_counted_at());
-    state.machines().next().is_none() && state.launch_obstacle(now).is_some() && state.replacement_obstacle(now).is_none()
+    let has_seat =
+        |i: &InstanceRecord| i.node.and_then(|node| state.nodes.get(&node)?.member).is_some_and(|m| input.membership.contains(m));
+    let is_stuck = state.machines().next().is_none() && state.instances.values().filter(|i| !i.ended()).all(has_seat);
+    let can_launch_then = state.launch_obstacle_at(1, now).is_none() && input.observed.may_launch(input.now.mono);
+    is_stuck && state.launch_obstacle(now).is_some() && can_launch_then
 }
 
 fn has_data(input: &PlanInput, instance: &InstanceRecord) -> bool {

@@ -1,8 +1,7 @@
 //! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
 //! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
-//! Usually a node is considered unreachable only after the second failure that counts. The exception is the leader's very first attempt at
-//! an address: it directly follows a message from the node, so one failure is enough.
+//! A node is considered unreachable only after the second failure that counts.
 
 use crate::{
     logic::state::State,
@@ -47,9 +46,8 @@ impl Reach {
     pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, heard_at: u64, now: u64) {
         let new =
             || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
-        let is_first = self.known.get(&node).is_none_or(|known| known.address != address);
         let known = self.known.entry(node).or_insert_with(new);
-        if is_first {
+        if known.address != address {
             *known = new();
         }
         (known.tested_at, known.is_doubted) = (now, false);
@@ -58,8 +56,7 @@ impl Reach {
             // The node may have stopped.
             Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
             Some(obstacle) => {
-                let has_failed_before = known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some();
-                if has_failed_before || is_first {
+                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
@@ -137,10 +134,10 @@ mod tests {
     }
 
     #[test]
-    fn a_node_that_was_never_reached_counts_as_unreachable_after_one_failure() {
+    fn a_new_leader_does_not_trust_its_first_failure() {
         let mut reach = Reach::default();
         failures(&mut reach, &[(10_000, 9_990)]);
-        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
+        assert_eq!(reach.known[&NODE].obstacle, None);
     }
 
     #[test]

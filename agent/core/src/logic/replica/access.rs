@@ -12,9 +12,7 @@ impl Replica {
     /// Updates the drivers if the list of nodes, their keys, the leader or the CAs have changed. The drivers check
     /// certificates against this data.
     pub(super) fn refresh_access(&mut self) {
-        if self.contact.has_newer_members() && self.leader_address().is_some() {
-            self.contact.forget_newer_members();
-        }
+        self.contact.forget_newer_members(self.applied);
         let access = self.access_now();
         if self.access.as_deref() != Some(&access) {
             let access = Arc::new(access);

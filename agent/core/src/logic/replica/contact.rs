@@ -34,9 +34,9 @@ const REPORT_FORGOTTEN_AFTER_MS: u64 = 15_000;
 pub(super) struct Contact {
     leader: Option<(NodeId, String)>,
     managers: Vec<Peer>,
-    /// Members that another member has named, and that have no seat in this node's state. The list is cleared when this node knows a
-    /// leader again.
+    /// The members according to another member whose log is ahead, and the log index up to which that member has committed.
     newer_members: Vec<Peer>,
+    newer_members_at: u64,
     removed: Vec<NodeId>,
     authorities: Authorities,
     /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
@@ -92,21 +92,19 @@ impl Contact {
         self.managers.iter().chain(&self.newer_members)
     }
 
-    /// Keeps at most `MANAGERS_MAX` members, and drops the oldest one to make room.
-    pub(super) fn add_newer_member(&mut self, member: Peer) {
-        self.newer_members.retain(|other| other.node != member.node);
-        if self.newer_members.len() >= MANAGERS_MAX {
-            self.newer_members.remove(0);
+    /// Stores the members as of log index `index`, unless a newer list is stored. During a change, twice the usual number may have seats.
+    pub(super) fn learn_newer_members(&mut self, index: u64, mut members: Vec<Peer>) {
+        if index >= self.newer_members_at {
+            members.truncate(2 * MANAGERS_MAX);
+            (self.newer_members, self.newer_members_at) = (members, index);
         }
-        self.newer_members.push(member);
     }
 
-    pub(super) fn has_newer_members(&self) -> bool {
-        !self.newer_members.is_empty()
-    }
-
-    pub(super) fn forget_newer_members(&mut self) {
-        self.newer_members = Vec::new();
+    /// Drops that list as soon as this node has applied the log up to the same index, because its own state is then as new.
+    pub(super) fn forget_newer_members(&mut self, applied: u64) {
+        if applied >= self.newer_members_at {
+            self.newer_members = Vec::new();
+        }
     }
 
     pub(super) fn managers(&self) -> &[Peer] {

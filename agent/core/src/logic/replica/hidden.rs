@@ -16,12 +16,22 @@ use crate::{
 };
 use std::collections::BTreeSet;
 
+/// A node counts as new for this long after it has joined.
+const NEW_NODE_MS: u64 = 10_000;
+
 impl Replica {
     /// Handles the result of this leader's attempt to connect to a node.
     pub(super) fn handle_tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>) {
         let was_hidden = self.is_hidden(node);
+        let stamp_ms = self.clock.reading(self.now.mono);
+        let is_new = self.state.nodes.get(&node).is_some_and(|node| node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS);
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
+            // Normally it takes two failures to mark a node as unreachable. Count the failure of a new node twice, so that the status does
+            // not show the node as healthy until the next attempt.
+            if is_new && obstacle.is_some() {
+                leading.observed.tested(node, address.clone(), obstacle, self.now.mono);
+            }
             leading.observed.tested(node, address, obstacle, self.now.mono);
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {

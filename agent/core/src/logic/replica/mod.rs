@@ -309,7 +309,7 @@ impl Replica {
                 self.handle_report_answered(leader, managers, removed, orders, authorities);
                 self.leave_seat(leave_seat);
             }
-            Input::MembersNamed(members) => self.handle_members_named(members),
+            Input::MembersNamed(members, log) => self.handle_members_named(members, log),
             Input::LogSeen(node, log) => self.handle_log_seen(node, log),
             Input::Doubled(by) => self.handle_doubled(by),
             Input::Seeds(more) => self.config.seeds.extend(more),

@@ -6,10 +6,13 @@
 //! knows. Raft messages go to these addresses until the state has newer ones.
 
 use super::Replica;
-use crate::model::{
-    ids::NodeId,
-    node::{NodeRecord, is_address},
-    query::Peer,
+use crate::{
+    logic::raft::Consensus,
+    model::{
+        ids::NodeId,
+        node::{NodeRecord, is_address},
+        query::{LogFacts, Peer},
+    },
 };
 use std::collections::BTreeMap;
 
@@ -59,15 +62,15 @@ impl Replica {
 
     /// Handles a list of members from another member that also knows no leader.
     ///
-    /// The list may contain members that are newer than this node's state. This node must accept their Raft messages, because such a member
-    /// may have the longest log and need this node's vote.
-    pub(super) fn handle_members_named(&mut self, members: Vec<Peer>) {
-        for member in members {
-            self.learn_address(member.node, &member.address, false);
-            let is_new = self.state.nodes.get(&member.node).is_none_or(|node| node.member.is_none());
-            if is_new && member.node != self.config.node && self.consensus.is_some() && self.leader_address().is_none() {
-                self.contact.add_newer_member(member);
-            }
+    /// If the other member's state is newer than this node's state, the list may contain members that this node does not know yet. This
+    /// node must accept their Raft messages, because such a member may have the longest log and need this node's vote. An older list grants
+    /// no rights, because it may contain nodes that are no longer managers.
+    pub(super) fn handle_members_named(&mut self, mut members: Vec<Peer>, log: LogFacts) {
+        members.iter().for_each(|member| self.learn_address(member.node, &member.address, false));
+        let is_newer = |consensus: &Consensus| log.epoch >= self.state.epoch && log.committed.index > consensus.commit_index();
+        if self.consensus.as_ref().is_some_and(is_newer) && self.leader_address().is_none() {
+            members.retain(|member| member.node != self.config.node);
+            self.contact.learn_newer_members(log.committed.index, members);
         }
     }
 

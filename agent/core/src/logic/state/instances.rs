@@ -32,7 +32,8 @@ impl State {
         self.launch_obstacle_at(self.instances.values().filter(|i| !i.ended()).count().saturating_sub(1), stamp_ms)
     }
 
-    fn launch_obstacle_at(&self, alive: usize, stamp_ms: u64) -> Option<String> {
+    /// Like `launch_obstacle`, as if `alive` instances existed.
+    pub fn launch_obstacle_at(&self, alive: usize, stamp_ms: u64) -> Option<String> {
         if self.destroying {
             return Some("the cluster is being destroyed".into());
         }
