@@ -218,6 +218,13 @@ fn the_last_machine_of_a_zone_stays_and_its_replacement_is_launched_there() {
         cluster.state.machines().filter(|machine| machine.id.is_none()).map(|new| new.parameters["zone"].clone()).collect();
     assert_eq!(launched, ["a"]);
 
+    // A node that was started by hand makes the number of nodes complete, but cannot take the disk.
+    let mut cluster = running(&["a", "b"]);
+    cluster.add(4);
+    machine_is(&mut cluster, 2, InstanceState::Terminated);
+    complete(&mut cluster);
+    assert_eq!(cluster.state.machines().filter(|machine| machine.parameters.get("zone").is_some_and(|zone| zone == "a")).count(), 1);
+
     let mut cluster = running(&["a", "a", "b"]);
     assert_eq!(cluster.apply(Command::Scale(1)), Outcome::Done);
     complete(&mut cluster);

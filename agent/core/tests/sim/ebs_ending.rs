@@ -1,5 +1,6 @@
 //! An ending for histories with disks: something happens to the machine of a running service, several times. Meanwhile the provider is
-//! unreliable, and the leader may crash. Afterwards the service must run again, with the same disks.
+//! unreliable, and the leader may crash. Afterwards the service must run again, with the same disks. In the end, a
+//! person deletes one of them.
 
 use crate::{
     counts::Count,
@@ -29,6 +30,12 @@ pub fn play_in(world: &mut World) {
         assert!(kept_volume(world) == Some(volume), "violation: the service has another volume than {volume}");
         world.counts.add_many(Count::DisksFollowed, (holder(world, volume) != before).into());
     }
+    // At rest, `missing_disks` checks that the provider no longer has the disk.
+    let changes = [VolumeChange::Remove { name: OWN[0].into(), used: true }, VolumeChange::Delete { number: volume, early: true }];
+    world.workload.admin.todo.extend(changes.map(|change| Op::Command(Command::Volume(change))));
+    settle(world);
+    let is_deleted = world.leader().and_then(|leader| world.replica(leader)).is_some_and(|replica| replica.state().disk(volume).is_none());
+    assert!(is_deleted, "violation: the disk of volume {volume} is not deleted");
 }
 
 fn kept_volume(world: &World) -> Option<u64> {

@@ -72,7 +72,8 @@ impl Ending {
             return Ending::DiskFollows;
         }
         match world.rng.below(8) {
-            0 if calm => Ending::AgentAway,
+            // The simulated cloud reports the machine of an absent daemon as stopped, and that rightly moves its disks.
+            0 if calm && !world.options.ebs => Ending::AgentAway,
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),
             3 if world.options.services => Ending::TooFew(BelowMin::Pause),

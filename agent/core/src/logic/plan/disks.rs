@@ -219,6 +219,12 @@ fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a 
     })
 }
 
+/// How many zones have a detached disk that waits for a machine, and no machine.
+pub(super) fn zones_without_machine(state: &State) -> usize {
+    let waits = |zone: &&str| state.disk_volumes().any(|one| one.is_named && one.disk.step == DiskStep::Free && one.disk.zone == *zone);
+    zones(state).into_iter().filter(waits).filter(|zone| machines_in(state, zone).next().is_none()).count()
+}
+
 /// The zone for the next machine: that of a disk, if the disk has no second machine to go to. `None`: any zone. `is_last`: no further
 /// machine is missing.
 pub(super) fn zone_to_launch_in<'a>(input: &PlanInput<'a>, is_last: bool) -> Option<&'a str> {

@@ -78,7 +78,8 @@ fn missing(input: &PlanInput) -> usize {
     let nodes = desired.saturating_sub(machines + others().count());
     let able = machines + others().filter(|node| node.admitted == Role::Manager).count();
     let managers = (input.state.settings.managers as usize).min(desired).saturating_sub(able);
-    nodes.max(managers)
+    // A node that was started by hand takes no disks, so it cannot replace the last machine in a disk's zone.
+    nodes.max(managers).max(disks::zones_without_machine(input.state).min(desired.saturating_sub(machines)))
 }
 
 /// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the moment it first becomes ready until it
