@@ -1,14 +1,14 @@
 //! Tests reads, writes, joins and restarts on a cluster of one node, without services.
 
 use crate::world::{World, config, spec};
-use disco_core::logic::replica::Replica;
+use disco_core::logic::replica::{Config, Replica};
 use disco_core::model::{
     authority::{CertificateStatus, NextKeys},
     command::{Command, Joiner, KINDS_KNOWN},
     ids::{ClusterId, MemberId, NodeId, Now, RequestId, Ticket},
     io::{Effect, Input, Keyring},
     node::Role,
-    query::{Answer, Op, Principal, Query, Request, View, Written},
+    query::{Answer, LogFacts, LogPosition, ManagerAddress, Op, Peer, Principal, Query, Request, View, Written},
     token::ShownToken,
 };
 use std::collections::BTreeMap;
@@ -172,4 +172,23 @@ fn the_status_names_a_slow_disk() {
     world.write_ms = 1_000;
     world.set("web", spec("a", 1));
     assert!(is_named(&mut world), "{:?}", world.status(Query::Status).notes);
+}
+
+#[test]
+fn only_a_member_whose_log_is_ahead_can_name_new_managers() {
+    let world = World::new();
+    // With a seed, the restarted node asks for other logs before it leads.
+    let config = Config { seeds: vec![ManagerAddress::unknown("127.0.0.2:1".into())], ..config(false) };
+    let mut replica = Replica::new(config, world.disk.clone(), 1, world.now).expect("the replica starts");
+    let mut is_accepted = |index| {
+        let named = Peer { node: NodeId(7), address: "127.0.0.7:1".into(), public_key: vec![7; 32] };
+        let log = LogFacts { committed: LogPosition { term: 1, index }, ..LogFacts::default() };
+        replica.handle(Input::MembersNamed(vec![named], log), world.now);
+        std::iter::from_fn(|| replica.poll_effect()).any(|effect| match effect {
+            Effect::Changed { access: Some(access), .. } => access.nodes.iter().any(|(node, ..)| *node == NodeId(7)),
+            _ => false,
+        })
+    };
+    assert!(!is_accepted(1), "an old list must grant no rights");
+    assert!(is_accepted(1_000));
 }
