@@ -1,9 +1,9 @@
-"""EBS volumes as EC2 has them. moto stores the volumes and checks signatures; this module keeps their attachments, and adds:
+"""Simulates EC2's EBS volumes. moto stores the volumes and checks signatures; this module keeps their attachments, and adds:
 
   - A client token makes CreateVolume idempotent.
   - A volume is attached to one instance at a time, in its own zone, under a device name that the instance does not use. An attached volume
     cannot be deleted. DetachVolume must name the instance and the device.
-  - Attaching and detaching take time: the settings `attach_seconds` and `detach_seconds`. A detach that takes hours is a stuck one.
+  - Attaching and detaching take time: the settings `attach_seconds` and `detach_seconds`. Set hours to simulate a stuck detach.
   - A terminated instance frees its volumes.
   - With test machines, a volume is a loop device with a serial number in the machine's /sys/block. A new volume begins with random bytes,
     like an encrypted one. A volume stays `busy` as long as it is mounted.
@@ -33,7 +33,7 @@ class Disks:
         self.tokens, self.attachments = {}, {}  # client token -> (parameters, reply), volume -> Attachment
 
     def answer(self, request):
-        """Returns moto's reply. Raises `Refused` where only EC2 refuses."""
+        """Returns moto's reply. Raises `Refused` if EC2 would refuse a request that moto accepts."""
         form, credentials = request.form, self.proxy.known.get(request.key)
         if not credentials or not request.has_signature_of(credentials) or form.get("DryRun") == "true":
             return self.proxy.forward(request)
@@ -108,7 +108,7 @@ class Disks:
             attachment.state, attachment.since = "detaching", time.time()
 
     def go_on(self, region):
-        """Completes the changes whose time is over."""
+        """Completes the attaches and detaches that are due."""
         for id, attachment in list(self.attachments.items()):
             has_taken = lambda setting: time.time() >= attachment.since + self.proxy.settings[setting]
             instance = self.look(region, "Instance", {"InstanceId": attachment.instance})

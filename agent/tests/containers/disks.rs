@@ -1,4 +1,4 @@
-//! Tests a node's side of a volume with a `disk`. Loop devices stand for the disks, with serial numbers in a /sys/block of the test's own.
+//! Tests a node's side of a volume with a `disk`. The disks are loop devices, whose serial numbers are in a private /sys/block.
 
 use crate::device::disk as loop_device;
 use agent::{
@@ -38,7 +38,7 @@ fn a_disk_is_formatted_once_and_closed_only_when_nothing_has_it_mounted() {
     assert!(Command::new("mkfs.ext4").args(["-q", &other]).status().is_ok_and(|status| status.success()));
     refused(order("vol-0b", 1, true, true), "not blank");
 
-    // A new encrypted disk has no zeros.
+    // A new encrypted disk returns random bytes, so fill this one with something other than zeros.
     plug_in(&own, "vol0a");
     content.write_all_at(&[0xa7; 1 << 16], 0).and_then(|()| content.sync_all()).expect("the device works");
     refused(order("vol-0a", 1, true, false), "is not formatted again");

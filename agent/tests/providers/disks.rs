@@ -36,7 +36,7 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     let call = |call: DiskCall| aws.disk(&call).expect("the role may do this");
     let waits = |answer: DiskAnswer, words: &str| assert!(matches!(&answer, DiskAnswer::Waits(why) if why.contains(words)), "{answer:?}");
 
-    // The client repeats the request whose answer is lost, and a later leader repeats the call.
+    // Lose the answer, so that the client repeats the request. Then repeat the whole call, as a later leader would.
     cloud.fault(r#"{"action": "CreateVolume", "kind": "lose_reply"}"#);
     let create = || call(DiskCall::Create { number: 7, name: "blog/data".into(), gib: 10, zone: ZONE.into() });
     let DiskAnswer::Changed(DiskChange::Created(id)) = create() else { panic!("the disk is created") };
@@ -47,7 +47,7 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     let made = admin.describe_volumes(&[Filter::new("volume-id", [id.clone()])]).expect("EC2 answers").remove(0);
     assert_eq!((made.size_gib, made.is_encrypted, made.zone.as_str()), (10, true, ZONE));
 
-    // The role can neither make other disks, nor give this one to a foreign machine, nor touch a root disk.
+    // The role must not be able to create a disk without the volume tag, attach a disk to a foreign machine, or delete a root disk.
     assert_eq!(code(aws.client().create_volume(ZONE, 1, "other", &tags::of_cluster(cluster, "other"))), "UnauthorizedOperation");
     assert_eq!(code(aws.client().attach_volume(&id, &foreign.machine, &foreign.device)), "UnauthorizedOperation");
     let root = admin.create_volume(ZONE, 1, "root", &tags::of_cluster(cluster, "root")).expect("EC2 creates it");

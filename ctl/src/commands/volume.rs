@@ -249,7 +249,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
             let why = ends.max_by_key(|event| event.id).map_or("`disco events` shows the reason", |event| &event.text);
             return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
-        // A disk that is stuck stays so until a person acts, and the status says how.
+        // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says how.
         if let Some(problem) = status.problems.iter().find(|problem| problem.starts_with(&format!("the disk of volume {name} is not "))) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
                 .because(problem)

@@ -57,7 +57,7 @@ fn disk(volume: &v1::Volume) -> Option<String> {
     Some(format!("disk{id} of {} in {zone}, {state}", size(*bytes)))
 }
 
-/// Whether the volume's node can read the volume, if it answers.
+/// Whether the volume can be read on its node. Does not check that the node answers.
 pub fn is_usable(volume: &v1::Volume) -> bool {
     volume.disk.as_ref().is_none_or(|disk| disk.state == DiskStep::Ready.as_str())
 }
@@ -173,7 +173,7 @@ pub fn place_of(volume: &v1::Volume, status: &v1::Status) -> String {
     volume.disk.as_ref().map_or_else(|| node_of(volume, status).to_owned(), |disk| format!("a disk of {}", size(disk.bytes)))
 }
 
-/// The volumes that would be lost with a node. Volumes with a disk would not.
+/// The volumes that would be lost with a node. This excludes volumes with a disk.
 pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
     status.volumes.iter().filter(move |volume| volume.node == node && volume.disk.is_none())
 }

@@ -1,4 +1,4 @@
-//! A volume with a `disk` follows its service to other machines. The disks of the test cloud are loop devices.
+//! Tests that a volume with a `disk` follows its service to other machines. The disks of the test cloud are loop devices.
 
 use crate::{
     SOON,
@@ -8,7 +8,7 @@ use crate::{
 use serde_json::Value;
 use sigv4_ec2::Filter;
 
-/// Each task adds one line. The test machines share one network, so the container uses that of its node.
+/// Each task adds one line. The test machines share one network, so the container uses its node's network.
 const SCRIPT: &str = r#"
 export async function init() {
   return new Cluster({ name: "example", provider: await AwsProvider.init({ name: "aws", region: "eu-central-1" }) });
@@ -52,17 +52,17 @@ fn a_service_goes_on_with_its_disk_when_its_machine_is_terminated() {
     expected += &format!("{}\n", text(&holder()["name"]));
     assert_eq!((&rows(), &volume()["disk"]["id"]), (&expected, &disks()[0].id.as_str().into()));
     let in_zone = |launch: &Value| text(&launch["form"]).contains("Placement.AvailabilityZone");
-    assert!(!cloud.seen("RunInstances").iter().any(in_zone), "the zone still has two machines");
+    assert!(!cloud.seen("RunInstances").iter().any(in_zone), "no launch should name a zone, because the zone still has two machines");
 
     project.write("cluster.js", &SCRIPT.replace("1GiB", "2GiB"));
     assert!(project.refused(&["apply", "--yes"]).contains("`disk` cannot change"));
-    // A copy gets a new disk, and the old disk stays.
+    // Restoring a copy creates a new disk, and the old disk stays.
     project.ok(&["volume", "backup", "data"]);
     project.ok(&["exec", "db", "--", "/busybox", "sh", "-c", "echo later >>/data/rows"]);
     project.ok(&["volume", "restore", "data", "--yes"]);
     expected += &format!("{}\n", text(&holder()["name"]));
     project.until("the service runs with the copy", SOON, || rows() == expected);
-    // So do the files of a folder.
+    // Restoring from a folder creates a new disk too.
     let folder = tempfile::tempdir().expect("a temporary folder");
     std::fs::write(folder.path().join("rows"), "imported\n").expect("the disk works");
     project.ok(&["volume", "restore", "data", "--from", folder.path().to_str().expect("the path is text"), "--yes"]);

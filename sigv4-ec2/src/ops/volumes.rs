@@ -16,7 +16,7 @@ pub struct Volume {
     pub state: String,
     /// Whether its data is encrypted.
     pub is_encrypted: bool,
-    /// The machine that has the volume, gets it, or still has to give it up.
+    /// The volume's attachment, even if it is still being attached or detached.
     pub attachment: Option<VolumeAttachment>,
     /// Its tags.
     pub tags: Tags,
@@ -27,15 +27,15 @@ pub struct Volume {
 pub struct VolumeAttachment {
     /// `i-…`
     pub instance: String,
-    /// The name that [`Client::attach_volume`] gave, like `/dev/xvdba`.
+    /// The name that was passed to [`Client::attach_volume`], like `/dev/xvdba`.
     pub device: String,
-    /// `attaching`, `attached`, `detaching`, or `busy` if the machine does not give the volume up.
+    /// `attaching`, `attached`, `detaching`, or `busy` if the machine does not release the volume.
     pub state: String,
 }
 
 impl Client {
     /// Creates an empty, encrypted volume of the type gp3. A repeated request with the same `client_token` (at most 64 ASCII characters)
-    /// creates no second volume. The volume is not deleted with a machine to which it is attached.
+    /// creates no second volume. Terminating a machine does not delete this volume.
     ///
     /// # Errors
     /// [`crate::ErrorCode::IdempotentParameterMismatch`] if the token was used with other parameters.
@@ -72,7 +72,7 @@ impl Client {
         form.put("VolumeId", id);
         form.put("InstanceId", instance);
         form.put("Device", device);
-        // Others may have changed the attachment before a repetition arrives, so the caller must look first.
+        // Do not retry: someone else may change the attachment in between, so the caller must check the volume's state first.
         self.tell(&form, Idempotency::NotIdempotent)
     }
 
@@ -86,7 +86,7 @@ impl Client {
         self.tell(&form, Idempotency::Idempotent).or_else(|error| if error.is_not_found() { Ok(()) } else { Err(error) })
     }
 
-    /// Volumes that match all filters. The answer may be some seconds old.
+    /// Volumes that match all filters. The answer may be a few seconds old.
     pub fn describe_volumes(&self, filters: &[Filter]) -> Result<Vec<Volume>, Error> {
         let mut form = self.form("DescribeVolumes");
         form.filters(filters);

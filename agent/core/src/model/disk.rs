@@ -10,12 +10,12 @@ use minicbor::{Decode, Encode};
 
 /// The largest `disk`, in GiB. Every region of AWS offers gp3 volumes of this size.
 pub const DISK_GIB_MAX: u32 = 16 << 10;
-/// How many disks a machine takes. Most Nitro instances have 28 slots, which network interfaces and the root disk use too.
+/// The maximum number of disks on a machine. Most Nitro instances have 28 slots, and network interfaces and the root disk need some.
 pub const DISKS_PER_NODE_MAX: usize = 24;
-/// How many device names a machine has. A name is used only once, because EC2 may never finish an attachment under a used name.
+/// How many device names a machine has. A name is used only once, because an attachment under a reused name can get stuck in EC2.
 pub const DEVICES_MAX: u32 = 102;
 
-/// The disk of a volume, in the replicated state. `VolumeRecord::node` is the node that has the disk, gets it, or had it last.
+/// The disk of a volume, in the replicated state. `VolumeRecord::node` is the node that has the disk, is getting it, or had it last.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct DiskRecord {
     /// The size in GiB. It never changes.
@@ -32,16 +32,16 @@ pub struct DiskRecord {
     pub at: Attachment,
     #[n(4)]
     pub step: DiskStep,
-    /// Rises with each step. An answer or an order of an earlier turn has no effect.
+    /// Increases with each step. An answer or an order of an earlier turn has no effect.
     #[n(5)]
     pub turn: u64,
     /// When the step began.
     #[n(6)]
     pub since_ms: u64,
-    /// A node has made the file system. No node formats the disk after that, and no task gets it before.
+    /// Whether a node has created the file system. Until then, no task gets the disk. Afterwards, no node formats it.
     #[n(7)]
     pub is_formatted: bool,
-    /// The node to which a person moves the volume.
+    /// The node to which the user has asked to move the volume.
     #[n(8)]
     pub moves_to: Option<NodeId>,
 }
@@ -59,7 +59,7 @@ pub enum DiskStep {
     /// The node finds the device, and makes or checks the file system.
     #[n(2)]
     Open,
-    /// Tasks and copies may use the disk. They may not in any other step.
+    /// The only step in which tasks and copies may use the disk.
     #[n(3)]
     Ready,
     /// The tasks end, and the node confirms that nothing has the disk mounted. If the node does not answer, the provider detaches the disk
@@ -80,7 +80,7 @@ impl DiskStep {
         matches!(self, DiskStep::Create | DiskStep::Attach | DiskStep::Open | DiskStep::Ready)
     }
 
-    /// The word for people and programs.
+    /// The name of the step in text and JSON output.
     pub fn as_str(self) -> &'static str {
         match self {
             DiskStep::Create => "creating",
@@ -130,10 +130,10 @@ pub enum DiskChange {
     /// The provider reports the disk as attached at the recorded place.
     #[n(1)]
     Attached,
-    /// The node has a file system on the disk.
+    /// The node has created or checked the disk's file system.
     #[n(2)]
     Opened,
-    /// The node has the disk mounted nowhere, and will not mount it again.
+    /// The disk is not mounted on the node, and the node will not mount it again.
     #[n(3)]
     Closed,
     /// The provider reports that no machine has the disk.
@@ -148,7 +148,7 @@ pub enum DiskChange {
     /// The plan gives a free disk to this node.
     #[n(7)]
     Assign(#[n(0)] NodeId),
-    /// The plan ends the move that a person asked for. The text is the reason, for people.
+    /// The plan cancels the move that the user asked for. The text tells the user why.
     #[n(8)]
     NotMoved(#[n(0)] String),
 }
@@ -192,13 +192,13 @@ pub struct DiskOrder {
     /// The provider's id of the disk.
     #[n(2)]
     pub id: String,
-    /// The node refuses the order if it has got one of a later turn.
+    /// The node refuses the order if it has already received one with a later turn.
     #[n(3)]
     pub turn: u64,
     /// `true`: the step `Open`. `false`: the step `Close`.
     #[n(4)]
     pub opens: bool,
-    /// The disk was never formatted, so the node may format it if it is blank.
+    /// Set if the log has no record that the disk was formatted. The node may then format the disk if it is blank.
     #[n(5)]
     pub may_format: bool,
 }

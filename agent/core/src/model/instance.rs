@@ -156,6 +156,6 @@ pub mod parameter {
     pub const SPOT: &str = "spot";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
-    /// The zone for the machine, because a disk needs a machine there. Only the leader sets it. If it is missing, the provider chooses.
+    /// The zone to launch the machine in. Only the leader sets it, if a disk needs a machine there. By default, the provider chooses.
     pub const ZONE: &str = "zone";
 }

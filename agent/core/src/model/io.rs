@@ -312,7 +312,7 @@ pub enum Effect {
         id: u64,
         call: ProviderCall,
     },
-    /// Let the node with this id and address open or close a disk; answered by one `Provided { id }`.
+    /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
     OrderDisk {
         id: u64,
         to: (NodeId, String),

@@ -261,7 +261,7 @@ pub enum VolumeChange {
     Disk {
         #[n(0)]
         number: u64,
-        /// The change is refused if the disk has another turn by now.
+        /// The change is refused if this is no longer the disk's turn.
         #[n(1)]
         turn: u64,
         #[n(2)]

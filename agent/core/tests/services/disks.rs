@@ -31,7 +31,7 @@ fn declare(cluster: &mut Cluster, volumes: &[&str], disks: &[(&str, u32)]) -> Ou
     cluster.apply(Command::Declare { version: cluster.state.script.version, declaration })
 }
 
-/// A machine in each of these zones. The leader n1 is in zone `x`, and has no room for tasks, so `db` is placed on n2.
+/// A cluster with a machine in each of these zones. The leader n1 is in zone `x` and is drained, so `db` is placed on n2.
 fn placed(zones: &[&str]) -> Cluster {
     let mut cluster = Cluster::new(zones.len() as u64 + 1);
     (cluster.has_provider, cluster.state.desired_nodes) = (true, zones.len() as u32 + 1);
@@ -61,7 +61,7 @@ fn placed(zones: &[&str]) -> Cluster {
     cluster
 }
 
-/// `db` runs on n2, which has the disk.
+/// A cluster in which `db` runs on n2, which has the disk.
 fn running(zones: &[&str]) -> Cluster {
     let mut cluster = placed(zones);
     complete(&mut cluster);
@@ -137,7 +137,7 @@ fn a_node_gets_the_task_only_after_its_disk_is_formatted() {
     }
     assert_eq!(cluster.state.orders_of(NodeId(2))[0].disks, [1]);
     assert_eq!(complete(&mut placed(&["a", "a"])), ["create 10 a", "attach i-2 /dev/xvdaa", "open n2 format=true"]);
-    assert_eq!(complete(&mut placed(&["b", "a", "a"]))[0], "create 10 a", "a zone with a second node is better");
+    assert_eq!(complete(&mut placed(&["b", "a", "a"]))[0], "create 10 a", "a zone with a second node must be preferred");
 }
 
 #[test]
@@ -218,7 +218,7 @@ fn the_last_machine_of_a_zone_stays_and_its_replacement_is_launched_there() {
         cluster.state.machines().filter(|machine| machine.id.is_none()).map(|new| new.parameters["zone"].clone()).collect();
     assert_eq!(launched, ["a"]);
 
-    // A node that was started by hand makes the number of nodes complete, but cannot take the disk.
+    // A node that was started by hand counts towards the wanted number of nodes, but cannot take the disk.
     let mut cluster = running(&["a", "b"]);
     cluster.add(4);
     machine_is(&mut cluster, 2, InstanceState::Terminated);

@@ -164,7 +164,7 @@ impl Volumes {
             let declared = state.services.get(user).filter(|_| user != service);
             let declared: Vec<u64> =
                 declared.iter().flat_map(|s| s.spec().data()).filter_map(|name| Some(state.volume(name)?.number)).collect();
-            // A stopped machine does not report the end of its tasks. `ebs.rs` checks that they do not write to a disk that has left.
+            // A stopped machine does not report the end of its tasks. `ebs.rs` checks that they do not write to a detached disk.
             let has_left = |volume: u64| state.disk(volume).is_some() && state.tasks[number].node != new.node;
             let taken = volumes.iter().find(|volume| used.contains(volume) && !declared.contains(volume) && !has_left(**volume));
             assert!(taken.is_none(), "violation: {service} gets volume {taken:?}, which task {} of {user} still uses", number.0);

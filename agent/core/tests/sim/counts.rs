@@ -152,7 +152,7 @@ counts! {
     DisksTakenFromStopped "disks taken from stopped machines",
     DetachesStuck "detaches that got stuck",
     DiskCallsLate "old calls about disks that arrived again",
-    DisksFollowed "services that went on with their disks on another machine",
+    DisksFollowed "services that continued with their disks on another machine",
     DisksDeleted "disks deleted",
     CopiesFailed "copies of volumes that failed",
     KeptForVolumes "requests refused because of volumes",

@@ -26,7 +26,7 @@ use disco_core::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The volumes of the ending.
+/// The volumes that `ebs_ending.rs` uses.
 pub const OWN: [&str; 2] = ["rows", "files"];
 const CHANGE_MS: (u64, u64) = (0, 2_500);
 /// A stuck detach ends only when all faults end.
@@ -35,10 +35,10 @@ const STUCK: u64 = u64::MAX;
 /// The real state of the disks.
 pub struct Ebs {
     pub rng: Rng,
-    /// Set while the ending wants faults of disks, although all other faults have ended.
+    /// Set by `ebs_ending.rs` to inject disk faults after all other faults have ended.
     pub is_unreliable: bool,
     disks: BTreeMap<String, Disk>,
-    /// The machines' newest orders, by machine and volume: the turn, and whether the disk is open.
+    /// The newest order that each machine has carried out, by machine and volume: the turn, and whether the disk is open.
     notes: BTreeMap<(usize, u64), (u64, bool)>,
     /// The calls and orders so far, any of which may arrive again.
     calls: Vec<DiskCall>,
@@ -66,7 +66,7 @@ impl Ebs {
     }
 }
 
-/// Gives all volumes a disk. Their services may then only read folders of the node.
+/// Declares a disk for each volume. A service with a disk must not write to folders of the node, so those mounts become read-only.
 pub fn declare(declaration: &mut Declaration) {
     let disks = VOLUMES[..2].iter().chain(&OWN).map(|name| (name.to_string(), 1)).collect();
     declaration.backups = Some(Box::new(Backups { disks, ..Backups::default() }));
@@ -98,7 +98,7 @@ impl World {
         !self.workload.patient || self.ebs.is_unreliable
     }
 
-    /// A third of the machines is in a second zone, unless their launches name a zone.
+    /// A third of the machines are in a second zone, unless their launches name a zone.
     fn zone_of(&self, machine: &str) -> String {
         let instance = &self.cloud.instances[machine];
         let asked = instance.operation.and_then(|operation| self.cloud.by_operation[&operation].1.parameters.get(parameter::ZONE));
@@ -126,7 +126,7 @@ impl World {
         self.provider_does(call)
     }
 
-    /// Completes the detaches whose time is over. A terminated machine frees its disks.
+    /// Completes the detaches that are due. A terminated machine frees its disks.
     fn finish_detaches(&mut self) {
         let has_faults = self.has_disk_faults();
         for disk in self.ebs.disks.values_mut() {
@@ -155,7 +155,7 @@ impl World {
             DiskCall::Detach { id, at, is_closed } => self.detach_disk(&id, &at, is_closed),
             DiskCall::Delete { number } => {
                 let is_kept = self.checkers.machines.state().is_some_and(|state| state.volume_by_number(number).is_some());
-                assert!(!is_kept, "violation: the disk of volume {number} is deleted, and the cluster still has this volume");
+                assert!(!is_kept, "violation: the disk of volume {number} is deleted while the cluster still has this volume");
                 for disk in self.ebs.disks.values_mut().filter(|disk| disk.number == number && !disk.is_deleted) {
                     if let Some(at) = &disk.at {
                         return changed(DiskChange::Found(at.clone()));
@@ -175,7 +175,7 @@ impl World {
     fn attach_disk(&mut self, id: &str, at: Attachment) -> Provided {
         let zone = self.zone_of(&at.machine);
         let disk = self.ebs.disks.get_mut(id).expect("only the provider makes ids");
-        assert!(disk.zone == zone, "violation: {id} in zone {} must be attached to {} in zone {zone}", disk.zone, at.machine);
+        assert!(disk.zone == zone, "violation: {id} in zone {} is being attached to {} in zone {zone}", disk.zone, at.machine);
         match &disk.at {
             Some(place) if *place != at => changed(DiskChange::Found(place.clone())),
             Some(_) if !disk.is_detaching && disk.done_at <= self.now => changed(DiskChange::Attached),
@@ -183,7 +183,7 @@ impl World {
             None if disk.is_deleted || self.cloud.instances[&at.machine].state == InstanceState::Terminated => failed("it is gone"),
             None => {
                 let first = self.ebs.used.entry((at.machine.clone(), at.device.clone())).or_insert_with(|| id.to_owned());
-                assert!(first == id, "violation: {id} gets {at:?}, which {first} has had");
+                assert!(first == id, "violation: {id} is attached at {at:?}, which {first} has already used");
                 (disk.at, disk.done_at) = (Some(at), self.now + self.ebs.rng.between(CHANGE_MS.0, CHANGE_MS.1));
                 waits("attaching")
             }
@@ -198,7 +198,7 @@ impl World {
             Some(place) if place != at => return changed(DiskChange::Found(place.clone())),
             Some(_) if disk.is_detaching => return waits("detaching"),
             Some(_) if is_closed || self.mutant == Some(Mutant::DetachedBySilence) => {}
-            // The simulated cloud calls a machine stopped when its daemon has ended. EC2 does so only when nothing runs there any more.
+            // The simulated cloud reports a machine as stopped once its daemon has ended. EC2 does so only when nothing runs there.
             Some(_) if instance.state == InstanceState::Stopped && !self.is_up(host) => {
                 self.counts.add(Count::DisksTakenFromStopped);
                 self.tasks_end(host);
@@ -231,7 +231,7 @@ impl World {
         self.ebs.disks.iter().find(|(_, disk)| disk.number == number && is_here(disk)).map(|(id, _)| id.clone())
     }
 
-    /// What `storage::disk::carry_out` does.
+    /// Simulates `storage::disk::carry_out`.
     fn node_does(&mut self, host: usize, order: &DiskOrder) -> Provided {
         let (key, new) = ((host, order.number), (order.turn, order.opens));
         let old = self.ebs.notes.get(&key).copied();
@@ -246,7 +246,7 @@ impl World {
         if old != Some(new) {
             let Some(id) = self.device_on(host, order.number).filter(|_| !is_mounted) else { return failed("no unused device") };
             let disk = self.ebs.disks.get_mut(&id).expect("it was just found");
-            assert!(disk.has_file_system || order.may_format, "violation: {id} counts as formatted, and is not");
+            assert!(disk.has_file_system || order.may_format, "violation: {id} is recorded as formatted, but has no file system");
             disk.has_file_system = true;
             self.ebs.notes.insert(key, new);
         }
@@ -263,7 +263,7 @@ impl World {
             assert!(other.is_none(), "violation: n{host} and {other:?} write to {id} at the same time");
             // Otherwise a later order would allow a node to format the disk.
             let record = self.checkers.machines.state().filter(|state| state.epoch == 0).and_then(|state| state.disk(number));
-            assert!(record.is_none_or(|disk| disk.is_formatted), "violation: a task writes to {id}, which may still be formatted");
+            assert!(record.is_none_or(|disk| disk.is_formatted), "violation: a task writes to {id}, which is not recorded as formatted");
             self.counts.add(Count::DisksMounted);
         }
         ids.is_some()
@@ -276,7 +276,7 @@ impl World {
             let other = record.and_then(|record| record.id.as_ref()).filter(|own| *own != id);
             assert!(other.is_none(), "violation: volume {} has two disks, {id} and {other:?}", disk.number);
             // A recovery may lose the record. The status then names the disk.
-            assert!(record.is_some() || state.epoch > 0, "violation: {id} costs money, and has no record");
+            assert!(record.is_some() || state.epoch > 0, "violation: {id} costs money, but has no record");
         }
         state.disk_volumes().find_map(|one| {
             let (number, disk) = (one.volume.number, one.disk);
@@ -285,7 +285,7 @@ impl World {
                 DiskStep::Ready if one.is_named => {
                     disk.moves_to.is_none() && self.host_of(one.volume.node).is_some_and(|host| self.device_on(host, number).is_some())
                 }
-                // A restore whose copy is gone waits until its time is over.
+                // A restore whose copy is gone waits until it times out.
                 DiskStep::Ready => state.given_up_volumes().any(|new| new.record.number == number && new.import.is_some() && !new.is_over),
                 DiskStep::Free if one.is_named => !has_node,
                 DiskStep::Free => state.given_up_volumes().all(|old| old.record.number != number || !old.is_over || disk.id.is_none()),

@@ -1,6 +1,5 @@
 //! An ending for histories with disks: something happens to the machine of a running service, several times. Meanwhile the provider is
-//! unreliable, and the leader may crash. Afterwards the service must run again, with the same disks. In the end, a
-//! person deletes one of them.
+//! unreliable, and the leader may crash. Afterwards the service must run again, with the same disks. Finally, a user deletes one disk.
 
 use crate::{
     counts::Count,
@@ -15,7 +14,7 @@ const SCRIPT: &str = "kept 1 final 0 1 0 0 - 300 redis,rows,files";
 const ROUNDS: usize = 3;
 
 pub fn play_in(world: &mut World) {
-    // Earlier faults end within this time. Their end would also end the new fault.
+    // Wait until earlier faults have ended, because ending one of them would also end the new fault.
     world.run_until(world.now + world.options.hide_ms.1.max(world.options.partition_ms.1));
     world.workload.grow(world.workload.target.max(3));
     let files = BTreeMap::from([("cluster.js".to_string(), SCRIPT.to_string())]);
@@ -27,7 +26,7 @@ pub fn play_in(world: &mut World) {
         let before = holder(world, volume);
         disturb(world, before);
         settle(world);
-        assert!(kept_volume(world) == Some(volume), "violation: the service has another volume than {volume}");
+        assert!(kept_volume(world) == Some(volume), "violation: the service no longer has volume {volume}");
         world.counts.add_many(Count::DisksFollowed, (holder(world, volume) != before).into());
     }
     // At rest, `missing_disks` checks that the provider no longer has the disk.
@@ -51,7 +50,7 @@ fn holder(world: &World, volume: u64) -> usize {
 
 fn disturb(world: &mut World, host: usize) {
     let (node, what) = (world.machines[host].identity.node.to_string(), world.ebs.rng.below(6));
-    world.note(57, what, || format!("n{host}, which has disks, gets trouble {what}"));
+    world.note(57, what, || format!("n{host}, which has disks, gets fault {what}"));
     (world.ebs.is_unreliable, world.options.cloud_lost, world.options.cloud_twice) = (true, 100, 200);
     let isolate = |world: &mut World| world.network.isolate(host, &(0..world.machines.len() + 32).collect::<Vec<_>>());
     match what {

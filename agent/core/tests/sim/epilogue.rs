@@ -72,7 +72,7 @@ impl Ending {
             return Ending::DiskFollows;
         }
         match world.rng.below(8) {
-            // The simulated cloud reports the machine of an absent daemon as stopped, and that rightly moves its disks.
+            // The simulated cloud reports a machine as stopped while its daemon is down, so the cluster would move its disks.
             0 if calm && !world.options.ebs => Ending::AgentAway,
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),

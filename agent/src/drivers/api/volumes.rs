@@ -123,7 +123,7 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
     spawner.0.spawn(work).detach();
 }
 
-/// Lets a node open or close a disk. Reports the result to the replica as `Provided { id }`.
+/// Tells a node to open or close a disk. Reports the result to the replica as `Provided { id }`.
 pub fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
     let api = api.clone();
     let spawner = api.peers.spawner().clone();

@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 
 /// A step that takes longer than this is a problem. EC2 usually attaches or detaches a disk within seconds.
 pub const DISK_SLOW_MS: u64 = 60_000;
-/// A stopped machine is started again after this long, unless one of its disks has begun to leave.
+/// A stopped machine with disks is started again only after this long, so that the plan can begin to move the disks first.
 const LEAVES_WITHIN_MS: u64 = 2_000;
 /// After the provider has refused a launch in a zone, machines may be launched elsewhere for this long.
 const ZONE_REFUSED_FOR_MS: u64 = 600_000;
@@ -55,7 +55,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     }
 }
 
-/// The change that the plan itself makes.
+/// The change that the plan makes to this disk without a call, if any.
 fn change(input: &PlanInput, one: DiskVolume) -> Option<DiskChange> {
     let (state, node, step) = (input.state, one.volume.node, one.disk.step);
     let is_gone = state.nodes.get(&node).is_none_or(|node| state.is_leaving(node));
@@ -87,7 +87,7 @@ fn is_off(state: &State, node: NodeId) -> bool {
     !state.nodes.contains_key(&node) || state.instance_of(node).is_some_and(has_stopped)
 }
 
-/// The call for the disk's present step.
+/// The call for the disk's current step.
 fn call(input: &PlanInput, one: DiskVolume) -> Option<Call> {
     let DiskVolume { name, volume, disk, .. } = one;
     let (node, number) = (volume.node, volume.number);
@@ -131,11 +131,11 @@ impl<'a> Group<'a> {
         Group { state, names, disks }
     }
 
-    /// The node on which the disks should be: the one that a person has chosen, else the present one, else the one with the fewest tasks.
+    /// The node on which the disks should be: the one that the user chose, else the current one, else the one with the fewest tasks.
     /// If no node has room for the services, any node in the zone will do, because an older version of a service may still fit.
     ///
     /// # Errors
-    /// No node can take the disks. The text is for people.
+    /// No node can take the disks. The message is meant for the user.
     fn home(&self) -> Result<NodeId, String> {
         let state = self.state;
         let wished = self.disks.iter().filter_map(|one| one.disk.moves_to);
@@ -153,7 +153,7 @@ impl<'a> Group<'a> {
             if let Some(node) = near.iter().find(|node| self.check(**node, needs_room).map_err(|lack| why = lack).is_ok()) {
                 return Ok(*node);
             }
-            // Do not stop the services for a node on which they cannot run.
+            // Do not stop the services only to move their disks to a node on which the services cannot run.
             if present.clone().next().is_some() {
                 return present.clone().find(|node| self.check(*node, false).is_ok()).ok_or(why);
             }
@@ -188,12 +188,12 @@ impl<'a> Group<'a> {
     }
 }
 
-/// Whether a disk of this node is in the step `Close`, and has not been there for long.
+/// Whether the disk has been in the step `Close` for less than `DISK_SLOW_MS`.
 fn is_closing(input: &PlanInput, one: &DiskVolume) -> bool {
     one.disk.step == DiskStep::Close && input.waited_ms(one.disk.since_ms) < DISK_SLOW_MS
 }
 
-/// Whether a stopped machine must not be started yet. The provider would not detach its disks any more once it runs.
+/// Whether a stopped machine must not be started yet. Once the machine runs, the provider no longer detaches its disks.
 pub(super) fn delays_start(input: &PlanInput, machine: &InstanceRecord) -> bool {
     let may_leave = |one: &DiskVolume| one.disk.step.is_held() && input.waited_ms(machine.since_ms) < LEAVES_WITHIN_MS;
     input.state.disk_volumes().any(|one| Some(one.volume.node) == machine.node && (is_closing(input, &one) || may_leave(&one)))
@@ -205,7 +205,7 @@ pub(super) fn delays_removal(input: &PlanInput, node: NodeId) -> bool {
     input.state.disk_volumes().any(|one| one.volume.node == node && (is_closing(input, &one) || will_leave(&one)))
 }
 
-/// The zones of the disks that have a name.
+/// The zones of the disks whose volumes have a name (`DiskVolume::is_named`).
 fn zones(state: &State) -> BTreeSet<&str> {
     state.disk_volumes().filter(|one| one.is_named).map(|one| one.disk.zone.as_str()).collect()
 }
@@ -219,14 +219,14 @@ fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a 
     })
 }
 
-/// How many zones have a detached disk that waits for a machine, and no machine.
+/// The number of zones that have no machine, although a detached disk there waits for one.
 pub(super) fn zones_without_machine(state: &State) -> usize {
     let waits = |zone: &&str| state.disk_volumes().any(|one| one.is_named && one.disk.step == DiskStep::Free && one.disk.zone == *zone);
     zones(state).into_iter().filter(waits).filter(|zone| machines_in(state, zone).next().is_none()).count()
 }
 
-/// The zone for the next machine: that of a disk, if the disk has no second machine to go to. `None`: any zone. `is_last`: no further
-/// machine is missing.
+/// The zone for the next machine: a zone with a disk and fewer than two machines. `None`: any zone. `is_last`: this is the only
+/// machine that is still missing.
 pub(super) fn zone_to_launch_in<'a>(input: &PlanInput<'a>, is_last: bool) -> Option<&'a str> {
     let state = input.state;
     let was_refused = |zone: &str| {
@@ -234,7 +234,7 @@ pub(super) fn zone_to_launch_in<'a>(input: &PlanInput<'a>, is_last: bool) -> Opt
             |launch: &&InstanceRecord| launch.state == InstanceState::Failed && launch.since_ms + ZONE_REFUSED_FOR_MS > input.stamp_ms();
         state.instances.values().filter(is_recent).any(|launch| launch.parameters.get(parameter::ZONE).is_some_and(|its| its == zone))
     };
-    // A zone without capacity must not stop the cluster's growth. But a disk without any machine keeps its claim to the last one.
+    // A zone without capacity must not stop the cluster's growth. But the last launch is reserved for a zone that has no machine.
     let counted = zones(state).into_iter().map(|zone| (machines_in(state, zone).count(), zone));
     counted.filter(|(count, zone)| *count < 2 && (!was_refused(zone) || (*count == 0 && is_last))).min().map(|(_, zone)| zone)
 }
@@ -264,7 +264,7 @@ pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     }
 }
 
-/// What keeps the disk from its services, and what a person can do. The text continues "the disk of volume NAME".
+/// Why the services cannot use the disk, and what the user can do. The text follows the words "the disk of volume NAME".
 fn problem(input: &PlanInput, one: DiskVolume) -> Option<String> {
     let (state, node, disk) = (input.state, one.volume.node, one.disk);
     let on = state.nodes.get(&node).map_or(disk.at.machine.as_str(), |node| node.name.as_str());
@@ -280,7 +280,7 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<String> {
         return Some(format!("has no node to go to: {why}; `disco scale {}` adds a machine, and {copy}", state.desired_nodes + 1));
     }
     let obstacle = input.observed.disks.obstacle(one.volume.number, disk.turn);
-    // Not `waited_ms`: a change of the leader must not hide the problem.
+    // Do not use `waited_ms` here: a change of the leader must not hide the problem.
     let took_ms = input.stamp_ms().saturating_sub(disk.since_ms);
     let (what, way_out) = match disk.step {
         _ if took_ms < DISK_SLOW_MS => return None,

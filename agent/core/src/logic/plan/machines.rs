@@ -6,7 +6,7 @@
 //! be ended. Machines become surplus only when the wanted number of nodes is lowered.
 //!
 //! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
-//! is. Volumes with a disk do not count, because they outlive the machine. But each such volume keeps one machine in its zone.
+//! is. Volumes with a disk do not count, because they outlive the machine. But one machine stays in each zone with a disk.
 
 use super::{
     Decision, PlanInput, disks,
@@ -104,7 +104,7 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
     let count = if refused { 1 } else { missing(input) };
-    // The next plan counts a machine in its zone, so launch only one for now.
+    // If a zone is chosen, launch only one machine. The next plan counts that machine, and chooses the zone again.
     let zone = disks::zone_to_launch_in(input, missing(input) == 1);
     let count = if zone.is_some() { 1 } else { count };
     for ordinal in (input.state.next_ordinal..).take(count.min(launches_allowed(input))) {
@@ -138,7 +138,7 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     // alive.
     let given_up = || input.state.given_up_volumes().filter(|volume| input.state.disk(volume.record.number).is_none());
     let has_given_up = |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
-    // A service is down while its disk moves.
+    // Prefer to end machines without disks, because a service is down while its disk moves.
     let has_disk = |i: &InstanceRecord| input.state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
     victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));

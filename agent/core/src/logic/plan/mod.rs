@@ -148,7 +148,7 @@ pub enum Call {
     DeleteFromBucket(u64),
     /// Asks the provider about a disk, or about all disks.
     Disk(CallKey, DiskCall),
-    /// Lets a node open or close a disk.
+    /// Tells a node to open or close a disk.
     OrderDisk(NodeId, DiskOrder),
     Certificate(CertificateStep),
     /// Sets the DNS records of a public name to exactly these addresses.

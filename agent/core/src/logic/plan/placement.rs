@@ -230,7 +230,7 @@ impl<'a> FreeCapacity<'a> {
         let best = fit.into_iter().min_by_key(|s| {
             let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
             let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
-            // A new disk should have a second node in its zone.
+            // For a new disk, prefer a zone with a second node to which the disk can move.
             let is_near = |other: &NodeId| *other != s.node.id && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id);
             let is_alone = disks > 0 && !self.slots.keys().any(is_near);
             (is_alone, avoided, same, s.tasks, Reverse(s.memory_free), s.node.id)

@@ -42,14 +42,14 @@ impl Replica {
         let Some(disk) = state.disk(number).filter(|disk| disk.turn == turn) else { return };
         let why = match outcome {
             Provided::Disk(DiskAnswer::Changed(DiskChange::Found(at))) if state.node_of_machine(&at.machine).is_none() => {
-                format!("machine {} has it, and is not a node of the cluster", at.machine)
+                format!("it is attached to machine {}, which is not a node of the cluster", at.machine)
             }
             Provided::Disk(DiskAnswer::Changed(change)) => {
                 return self.propose_soon(Command::Volume(VolumeChange::Disk { number, turn, change }));
             }
             Provided::Disk(DiskAnswer::Deleted) => return self.propose_soon(Command::Volume(VolumeChange::Forget(number))),
             Provided::Disk(DiskAnswer::Waits(why)) => {
-                // A service may be down meanwhile, so ask every second as long as the wait is normal.
+                // A service may be down meanwhile, so ask every second until the step counts as slow.
                 if self.clock.waited_ms(disk.since_ms, now) < DISK_SLOW_MS {
                     observed.succeeded(key);
                     observed.back_off(key, now);
@@ -57,7 +57,7 @@ impl Replica {
                 why
             }
             Provided::Failed { why, .. } => why,
-            other => format!("the answer does not fit the call: {other:?}"),
+            other => format!("unexpected answer to the call: {other:?}"),
         };
         observed.disks.not_done(state, number, turn, bounded(&why, EVENT_TEXT_BYTES_MAX));
     }

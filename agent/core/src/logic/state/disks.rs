@@ -1,7 +1,7 @@
 //! The disks of volumes (`model::disk`): which step each one is in, and which changes may follow.
 //!
-//! A node gets the order for a task only while all disks of the task are `Ready`, and a disk leaves that step only together with the stop
-//! of its tasks. A disk does not keep its node in the cluster, because it outlives the machine.
+//! A node gets the order for a task only while all disks of the task are `Ready`, and the change that ends that step also stops the
+//! disk's tasks. A disk does not keep its node in the cluster, because it outlives the machine.
 
 use super::{State, apply::Outcome, backups::reachable, events::bounded};
 use crate::model::{
@@ -27,7 +27,7 @@ pub struct DiskVolume<'a> {
 }
 
 impl State {
-    /// The disk of the volume with this number; `None`: the volume is on the disk of its node.
+    /// The disk of the volume with this number; `None`: the volume is in its node's own storage.
     pub fn disk(&self, number: u64) -> Option<&DiskRecord> {
         self.volumes.as_ref()?.disks.get(&number)
     }
@@ -51,12 +51,12 @@ impl State {
         self.volumes.iter().flat_map(|volumes| volumes.disks.keys()).filter_map(|number| self.disk_volume(*number))
     }
 
-    /// Whether the node of the volume with this number can read and write it now.
+    /// Whether the volume with this number can be read and written on its node now.
     pub fn is_usable(&self, number: u64) -> bool {
         self.disk(number).is_none_or(|disk| disk.step == DiskStep::Ready)
     }
 
-    /// The size in GiB of the disk that a new volume of this full name gets; `None`: it gets no disk.
+    /// The disk size in GiB that cluster.js declares for the volume with this full name; `None`: it declares no disk.
     pub fn declared_disk(&self, name: &str) -> Option<u32> {
         self.backups_of(name)?.disks.get(name).copied()
     }
@@ -76,7 +76,7 @@ impl State {
     /// Checks that the node's machine can take `count` more disks.
     ///
     /// # Errors
-    /// Why it cannot, as text for people.
+    /// The machine cannot take them. The message is meant for the user.
     pub fn check_takes_disks(&self, node: NodeId, count: usize) -> Result<(), String> {
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
         let Some(site) = self.instance_of(node).filter(|machine| machine.id.is_some()).and_then(|machine| machine.site.as_ref()) else {
@@ -92,7 +92,7 @@ impl State {
         Ok(())
     }
 
-    /// This volume and all that services use together with it, on whatever node. Some of them may not exist yet.
+    /// This volume and all volumes that services use together with it, on any node. Some of them may not exist yet.
     pub fn used_together<'a>(&'a self, name: &'a str) -> BTreeSet<&'a str> {
         let specs = || self.services.values().map(|service| service.spec());
         reachable([name], |one| specs().filter(|spec| spec.data().any(|used| used == one)).flat_map(ServiceSpec::data).collect())
@@ -156,7 +156,7 @@ impl State {
             (Create, DiskChange::Leave) | (Close | Detach, DiskChange::Detached) => Free,
             (Attach | Open | Ready, DiskChange::Leave) => Close,
             (Close, DiskChange::Closed) => Detach,
-            // That node may have the disk mounted, so it must confirm like any other.
+            // The node where the disk was found may have it mounted, so that node must close it first.
             (Attach | Close | Detach | Free, DiskChange::Found(at)) if disk.id.is_some() => {
                 let Some(holder) = self.node_of_machine(&at.machine) else { return stale() };
                 (node, disk.at) = (holder, Attachment { device: bounded(&at.device, NAME_BYTES_MAX), ..at });
@@ -196,7 +196,7 @@ impl State {
     /// Checks that the node takes tasks and is in the disk's zone.
     ///
     /// # Errors
-    /// Why the disk cannot go to the node, as text for people.
+    /// The disk cannot move to the node. The message is meant for the user.
     pub fn check_can_go(&self, disk: &DiskRecord, to: NodeId) -> Result<(), String> {
         match self.nodes.get(&to).filter(|node| self.takes_tasks(node)) {
             None => Err(format!("it cannot move to {}", self.why_not_there(to))),
@@ -207,7 +207,7 @@ impl State {
         }
     }
 
-    /// Records that a person moves a volume with a disk, and all that services use together with it. The plan carries out the steps.
+    /// Records the user's request to move a volume with a disk, and all volumes that are used with it. The plan carries out the steps.
     pub(super) fn disk_move(&mut self, name: &str, to: NodeId) -> Outcome {
         let mut wishes = Vec::new();
         for (other, volume) in self.used_together(name).into_iter().filter_map(|other| Some((other, self.volume(other)?))) {
@@ -229,10 +229,10 @@ impl State {
         Outcome::Done
     }
 
-    /// Checks the `disk` options of a declaration with full names.
+    /// Checks the `disk` options of a declaration. Its volumes must already have their full names.
     ///
     /// # Errors
-    /// The option differs from what an existing volume has, or a service uses volumes with and without a disk. The text is for people.
+    /// The option differs from what an existing volume has, or a service mixes volumes with and without a disk.
     pub fn check_disks(&self, project: &Project, declaration: &Declaration) -> Result<(), String> {
         let declared = |name: &str| declaration.backups.as_ref().and_then(|backups| backups.disks.get(name).copied());
         let is_used = |name: &str| declaration.services.values().any(|spec| spec.data().any(|used| used == name));
@@ -260,8 +260,8 @@ impl State {
         Ok(())
     }
 
-    /// Takes each disk from its node after a recovery. The lost entries may have moved it, and may have used further turns and device
-    /// names. The provider then reports where the disk really is.
+    /// Takes each disk from its node after a recovery. The lost log entries may have moved the disk, and may have used more turns and
+    /// device names. The provider then reports where the disk really is.
     pub(super) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += VOLUMES_PER_SERVICE_MAX as u32);

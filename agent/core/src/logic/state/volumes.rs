@@ -58,7 +58,7 @@ impl State {
         self.volumes.iter().flat_map(|volumes| &volumes.by_name).map(|(name, volume)| (name.as_str(), volume))
     }
 
-    /// The volumes that would be lost with this node. Volumes with a disk would not.
+    /// The volumes that would be lost with this node. This excludes volumes with a disk.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
         self.volumes().filter(move |(_, volume)| volume.node == node && self.disk(volume.number).is_none()).map(|(name, _)| name)
     }

@@ -36,7 +36,7 @@ impl AwsProvider {
     }
 
     fn create_disk(&self, number: u64, name: &str, gib: u32, zone: &str) -> Result<DiskAnswer, ProviderError> {
-        // EC2 forgets a client token after a while, and shows a new disk only after a while. So both the tag and the token are needed.
+        // EC2 forgets a client token after a while, and does not list a new disk at once. So we need both the tag and the token.
         let disk = match self.disks(Filter::tag(tags::VOLUME, number.to_string()))?.pop() {
             Some(disk) => disk,
             None => {
@@ -98,7 +98,7 @@ fn place_of(disk: &Volume) -> Option<Attachment> {
     disk.attachment.as_ref().map(|found| Attachment { machine: found.instance.clone(), device: found.device.clone() })
 }
 
-/// The state of the disk's attachment, or that of the disk if it has none.
+/// The state of the disk's attachment, or of the disk itself if it is not attached.
 fn state_of(disk: &Volume) -> &str {
     disk.attachment.as_ref().map_or(&disk.state, |attachment| &attachment.state)
 }

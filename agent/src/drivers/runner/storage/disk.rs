@@ -1,7 +1,7 @@
 //! A volume on a disk of the provider (`model::disk`): finds the disk's device, and makes its file system.
 //!
-//! A symbolic link has the volume's path, so no folder can take that path. The link leads nowhere: its text is a note with the leader's
-//! newest order. Processes mount the disk for themselves, as they do with a `size`, and only while the note says that the disk is open.
+//! The volume's path is a symbolic link, so no folder can be created there. The link's target is not a file, but a note that records the
+//! leader's newest order. Each process mounts the disk for itself, as with a `size`, and only while the note says that the disk is open.
 
 use super::{
     device::{open_unused, uuid_of},
@@ -20,7 +20,7 @@ use std::{
 
 /// The label of a disk's file system.
 const LABEL: &str = "disco-disk";
-/// How long an order waits for the kernel to show a device, or to end the last mount.
+/// How long an order waits for the kernel to show a device, or to release the last mount.
 const PATIENCE: Duration = Duration::from_secs(3);
 const LOOK_AGAIN: Duration = Duration::from_millis(50);
 
@@ -46,7 +46,7 @@ impl Note {
 
     fn write(&self, path: &Path) -> io::Result<()> {
         let new = beside(path, SPARE);
-        // An interrupted order may have left this link. If it cannot be removed, the next call fails.
+        // An interrupted order may have left this link. If it cannot be removed, `symlink` below fails.
         let _ = fs::remove_file(&new);
         symlink(format!("{}:{}:{}", if self.is_open { "open" } else { "closed" }, self.turn, self.id), &new)?;
         fs::rename(&new, path)?;
@@ -60,7 +60,7 @@ impl Note {
 
     pub(super) fn device(&self) -> io::Result<PathBuf> {
         let missing =
-            || format!("this machine has no NVMe device for the disk {}: it must be attached, and the machine a Nitro instance", self.id);
+            || format!("this machine has no NVMe device for disk {}: the disk is not attached, or this is not a Nitro instance", self.id);
         find(&self.id)?.ok_or_else(|| io::Error::other(missing()))
     }
 }
@@ -68,7 +68,7 @@ impl Note {
 /// Checks that this node has the disk of the volume with this path.
 ///
 /// # Errors
-/// It does not have it, and no task may start. The text is for people.
+/// The node does not have the disk, so no task may start. The message is meant for the user.
 pub fn check(path: &Path) -> io::Result<()> {
     Note::of_open(path)?.device().map(drop)
 }
@@ -77,16 +77,16 @@ pub fn check(path: &Path) -> io::Result<()> {
 /// An order may be repeated.
 ///
 /// # Errors
-/// The order is outdated, the device is missing, it has unexpected content, or a process still has it mounted. The text is for people.
+/// The order is outdated, or the device is missing, has unexpected content or is still mounted. The message is meant for the user.
 pub fn carry_out(path: &Path, order: &DiskOrder) -> io::Result<()> {
     DirBuilder::new().recursive(true).mode(0o700).create(path.parent().unwrap_or(path))?;
     let (_locked, true) = try_lock(&beside(path, SIZE_LOCK))? else { return Err(io::Error::other("its file system is being checked")) };
     let (old, new) = (Note::read(path)?, Note { turn: order.turn, is_open: order.opens, id: order.id.clone() });
     if old.as_ref().is_some_and(|old| old.turn > new.turn) {
-        return Err(io::Error::other("the node has got a newer order for this disk"));
+        return Err(io::Error::other("the node has already received a newer order for this disk"));
     }
     if !order.opens {
-        // The note comes first. A process reads it again after it has mounted the disk, so either it gives up, or we see its mount.
+        // Write the note first. A process rereads the note after mounting the disk, so either that process gives up, or we see its mount.
         new.write(path)?;
         return patiently(|| check_unmounted(path, &new.id));
     }
@@ -126,11 +126,11 @@ fn prepare(device: &Path, may_format: bool) -> io::Result<()> {
         return tool::check(&file, "-p");
     }
     if !may_format {
-        return Err(io::Error::other("it has lost its file system, and is not formatted again: `disco volume restore` restores a copy"));
+        return Err(io::Error::other("its file system is gone, and it is not formatted again: `disco volume restore` restores a copy"));
     }
-    // A new encrypted disk returns random bytes, not zeros. So a disk is blank if blkid(8) knows nothing on it, which is its exit code 2.
+    // A new encrypted disk returns random bytes, not zeros. So a disk counts as blank if blkid(8) recognizes nothing (exit code 2).
     if tool::code(tool::command(&format!("blkid -p {INPUT}")), &file, 2)? != 2 {
-        return Err(io::Error::other(format!("it is new, but not blank; if you need none of its data, `wipefs -a {}`", device.display())));
+        return Err(io::Error::other(format!("it is new, but not blank; to discard its data, run `wipefs -a {}`", device.display())));
     }
     // mkfs writes the superblock last, so an interrupted run leaves a blank disk.
     tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard {INPUT}")), &file, 0)?;

@@ -149,9 +149,9 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     fsconfig_set_string(&context, "errors", "remount-ro")?;
     fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
     let mounted = Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?);
-    // The node may have closed the disk since the first look, and the provider may then detach it.
+    // The node may have closed the disk since we first read the note, and the provider may then detach it.
     if disk.is_some() && disk != Some(Note::of_open(path)?) {
-        return Err(io::Error::other("its disk has left this node meanwhile"));
+        return Err(io::Error::other("its disk was closed on this node in the meantime"));
     }
     // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
     // the volume's file.

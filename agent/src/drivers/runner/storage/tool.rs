@@ -1,4 +1,4 @@
-//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, and `cp`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `blkid` and `cp`.
 
 use std::{
     fs::File,
@@ -29,7 +29,7 @@ pub fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
     code(command, input, fine).map(drop)
 }
 
-/// Like [`run`], and returns the exit code.
+/// Like [`run`], but returns the exit code.
 ///
 /// # Errors
 /// As [`run`].

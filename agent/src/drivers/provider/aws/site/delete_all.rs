@@ -55,7 +55,7 @@ impl AwsProvider {
             Err(error) if error::is_denied(&error) => {
                 let (tag, cluster) = (tags::CLUSTER, self.cluster);
                 tell(format!(
-                    "your policy lacks ec2:DescribeVolumes: if volumes had `disk`, delete the EBS volumes with the tag {tag}={cluster}"
+                    "your policy lacks ec2:DescribeVolumes: if you used `disk`, delete the EBS volumes with the tag {tag}={cluster}"
                 ));
                 return Ok(true);
             }
