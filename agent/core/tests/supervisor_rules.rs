@@ -25,7 +25,6 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         link_ports: Default::default(),
         drains: false,
         sizes: Default::default(),
-        disks: Vec::new(),
     }
 }
 

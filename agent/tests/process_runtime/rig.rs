@@ -204,7 +204,6 @@ pub fn order(number: u64, command: &[&str]) -> TaskOrder {
         link_ports: Default::default(),
         drains: false,
         sizes: Default::default(),
-        disks: Vec::new(),
     }
 }
 

@@ -3,7 +3,6 @@
 mod aws;
 mod cloud;
 mod conformance;
-mod disks;
 mod dns;
 mod hosts;
 mod local;

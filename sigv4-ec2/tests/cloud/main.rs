@@ -12,4 +12,3 @@ mod readback;
 mod running;
 mod s3;
 mod setup;
-mod volumes;

@@ -3,8 +3,6 @@
 mod after;
 mod cluster;
 mod copies;
-mod disks;
-mod healthy;
 mod images;
 mod links;
 mod losses;

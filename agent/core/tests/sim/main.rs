@@ -19,8 +19,6 @@ mod containers;
 mod counts;
 mod crowd;
 mod disk;
-mod ebs;
-mod ebs_ending;
 mod effects;
 mod epilogue;
 mod faults;

@@ -214,15 +214,14 @@ struct Files {
 }
 
 impl Files {
-    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
-    /// volume's disk must leave this node.
+    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
         if self.must_give_way() {
-            return Err(io::Error::other("the volume is being resized or moved"));
+            return Err(io::Error::other("the volume is being resized"));
         }
         send(&mut self.stream, &FromChild::Ask(ask))
     }

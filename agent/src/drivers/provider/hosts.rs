@@ -75,7 +75,6 @@ impl Provider for HostsProvider {
             state,
             public_address: String::new(),
             memory: None,
-            zone: None,
         });
         Ok(seen.collect())
     }

@@ -165,7 +165,6 @@ impl Provider for LocalProvider {
                 state,
                 public_address: String::new(),
                 memory: None,
-                zone: None,
             });
         }
         Ok(seen)

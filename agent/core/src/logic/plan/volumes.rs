@@ -1,7 +1,10 @@
 //! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{command::Command, ids::NodeId, volume::VolumeChange};
+use crate::model::{
+    command::Command,
+    volume::{GivenUpVolume, VolumeChange},
+};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {
@@ -12,8 +15,7 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
         } else if input.has_alive(node)
-            && input.state.disk(number).is_none()
-            && !is_in_use(input, &volume.name, node)
+            && !is_in_use(input, volume)
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
@@ -24,10 +26,10 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Whether a task that may use the volume is still active. The deletion waits for such a task, because a task that is just starting would
 /// create the deleted folder again.
-pub(super) fn is_in_use(input: &PlanInput, volume: &str, node: NodeId) -> bool {
-    let mut ending = input.state.tasks.values().filter(|task| task.node == node && !task.wanted && !task.seen.state.ended());
+fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
+    let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
     ending.any(|task| {
         let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
-        spec.is_none_or(|spec| spec.data().any(|name| name == volume))
+        spec.is_none_or(|spec| spec.data().any(|name| name == volume.name))
     })
 }

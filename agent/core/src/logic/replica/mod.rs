@@ -30,7 +30,6 @@ mod config;
 mod contact;
 mod copies;
 mod disk;
-mod disks;
 mod dns;
 mod doubled;
 mod hidden;
