@@ -211,17 +211,20 @@ impl World {
         }
         let to = self.any_host();
         let Some((_, mut op, tries)) = self.workload.admin.current.clone() else { return };
-        match (self.mutant, &mut op) {
-            (Some(Mutant::TokenGoodForTwo), Op::TokenCreate { uses, .. }) => *uses = 2,
-            (Some(Mutant::ProjectForgottenOnTheWay), Op::Command(Command::Project { project, .. })) => *project = Project::FIRST,
-            _ => {}
+        if let (Some(Mutant::ProjectForgottenOnTheWay), Op::Command(Command::Project { project, .. })) = (self.mutant, &mut op) {
+            *project = Project::FIRST;
         }
         if let (Some(Mutant::LabelsWithoutBounds), Op::TokenCreate { labels, .. }) = (self.mutant, &mut op) {
             *labels = None;
         }
+        // Change only the request that is sent, because the checker needs the number of uses that the user wanted.
+        let mut sent = op.clone();
+        if let (Some(Mutant::TokenGoodForTwo), Op::TokenCreate { uses, .. }) = (self.mutant, &mut sent) {
+            *uses = 2;
+        }
         let id = RequestId { client: ADMIN, sequence: self.workload.admin.sequence };
         let timeout = self.rng.between(1_000, 6_000);
-        let call = self.call(Caller::Admin, to, Principal::Admin, Rc::new(Body::Ask(Request::Write { id, op: op.clone() })), timeout);
+        let call = self.call(Caller::Admin, to, Principal::Admin, Rc::new(Body::Ask(Request::Write { id, op: sent })), timeout);
         self.workload.admin.current = Some((call, op, tries + 1));
     }
 
