@@ -2,7 +2,7 @@
 //!
 //! With `--await-record` the background process first waits for one byte on stdin. The process that started `discod` (the starter) sends
 //! this byte after it has recorded the pid. If the starter dies before that, the background process exits too, because otherwise it would
-//! keep running although nobody has recorded its pid.
+//! keep running although its pid was never recorded.
 
 use crate::drivers::syscall::{self, Fork};
 use std::{

@@ -224,7 +224,7 @@ impl Consensus {
         left.max(1) as u64
     }
 
-    /// Starts an election at once if this member is the only voter, because a sole voter has nobody to wait for.
+    /// Starts an election at once if this member is the only voter, because a sole voter needs no other votes.
     fn campaign_if_alone(&mut self) {
         let alone = self.membership().voters == [self.member];
         if alone && self.leader().is_none() && self.may_lead() && !self.is_installing() {
