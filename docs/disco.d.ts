@@ -212,11 +212,13 @@ declare class Cluster {
    * `backup.skip`: patterns of files to leave out.
    * `size`: the volume's size limit, at least "16MiB" (docs/containers.md). This needs root on the volume's node. Changing the size
    * restarts the volume's services.
+   * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
+   * in its zone (docs/aws.md). The option cannot change later, and excludes `size` and `on_loss`.
    * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest copy replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
    * a leader for two thirds of this time.
    */
-  volume(name: string, options: { size?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
+  volume(name: string, options: { size?: Size; disk?: Size; on_loss?: "wait" | { restore: Duration }; backup?: boolean | { every?: Duration; before?: string[]; pause?: Duration; skip?: string[] } }): void;
   /**
    * In configure(): sets where the copies (backups) of this project's volumes are stored.
    * `to`: "node" (default) for another node, or an S3 bucket.

@@ -109,19 +109,10 @@ impl End {
 
     /// Runs a task of the service `web` to its end.
     async fn run(&self, number: u64, script: &str) {
-        let order = TaskOrder {
-            number: TaskNumber(number),
-            service: "web".into(),
-            version: 1,
-            wanted: true,
-            spec: ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() },
-            hold: None,
-            user: None,
-            volumes: vec![],
-            link_ports: Default::default(),
-            drains: false,
-            sizes: Default::default(),
-        };
+        let spec = ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() };
+        let (number, service) = (TaskNumber(number), "web".into());
+        let (hold, user, volumes, link_ports, drains, sizes, disks) = Default::default();
+        let order = TaskOrder { number, service, version: 1, wanted: true, spec, hold, user, volumes, link_ports, drains, sizes, disks };
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {
@@ -424,6 +415,7 @@ fn status(places: &[(NodeId, String)]) -> StatusView {
         volumes: vec![],
         given_up_volumes: vec![],
         volume_sizes: Default::default(),
+        disks: Default::default(),
         task_users: Default::default(),
         unreachable: Default::default(),
         images: vec![],

@@ -69,6 +69,11 @@ def mount_over(upper, work, root):
         raise SystemExit(f"{error}; DISCO_MACHINES has to be a folder on a real disk or tmpfs, not in a container's own layers") from error
     mount("proc", root / "proc", "proc")
     mount("sysfs", root / "sys", "sysfs", MS_RDONLY)
+    # The machine sees only the block devices that the test cloud attaches (disks.py). The runner's folder is outside the overlay, because
+    # the root of a container is an overlay too.
+    for name, target in (("block", "sys/block"), ("runner", "var/lib/disco-runner")):
+        if (root.parent / name).exists():
+            mount(str(root.parent / name), root / target, None, MS_BIND)
     mount("/dev", root / "dev", None, MS_BIND | MS_REC)
     mount("tmpfs", root / "run", "tmpfs", MS_NOSUID | MS_NODEV, "mode=755")
     mount("tmpfs", root / "tmp", "tmpfs", MS_NOSUID | MS_NODEV, "mode=1777")

@@ -110,6 +110,8 @@ class Machines:
         address = self.map(item.findtext("privateIpAddress"))
         folder = self.folder / ".launches" / id
         folder.mkdir(parents=True)
+        for name in ("block", "runner"):
+            (self.folder / id / name).mkdir(parents=True)
         profile = request.form.get("IamInstanceProfile.Name")
         role = self.proxy.role_of(profile) if profile else None
         user_data = base64.b64decode(request.form.get("UserData", ""))

@@ -1,4 +1,4 @@
-"""Checks whether a role may launch an instance.
+"""Checks whether a role may launch an instance, or change a volume.
 
 moto, the AWS simulator, checks only the action. The real EC2 also checks each resource of the launch and the policy's conditions.
 
@@ -43,6 +43,8 @@ def holds(operator, key, wanted, context):
     match operator:
         case "StringEquals":
             return given in wanted
+        case "Null":
+            return (given is None) == (wanted == ["true"])
         case "NumericLessThanEquals":
             return given is not None and any(float(given) <= float(value) for value in wanted)
     raise ValueError(f"the test cloud does not know the condition {operator}")
@@ -61,5 +63,19 @@ def refused(documents, form, region):
     statements = [statement for document in documents for statement in document["Statement"]]
     for arn, context in resources(form, region):
         if not any(allows(statement, "ec2:RunInstances", arn, context) for statement in statements):
+            return arn
+    return None
+
+
+def refused_for_volume(documents, form, region, existing):
+    """Like `refused`, for an action on a volume. `existing`: the kind and the tags of each resource that the request names."""
+    statements = [statement for document in documents for statement in document["Statement"]]
+    needed = [(form["Action"], kind, context) for kind, context in existing]
+    if form["Action"] == "CreateVolume":
+        new = {"ec2:VolumeType": form.get("VolumeType"), "ec2:ParentSnapshot": form.get("SnapshotId"), **tags(form, "volume")}
+        needed = [("CreateVolume", "volume", new), ("CreateTags", "volume", {"ec2:CreateAction": "CreateVolume"})]
+    for action, kind, context in needed:
+        arn = f"arn:aws:ec2:{region}:{ACCOUNT}:{kind}/*"
+        if not any(allows(statement, "ec2:" + action, arn, context) for statement in statements):
             return arn
     return None

@@ -8,12 +8,13 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - Lists are paginated, even if moto returns the whole list. The setting `page` limits the size of a page.
   - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch only what its policies allow (policies.py).
+  - EBS volumes have client tokens, zones and slow attachments (disks.py).
   - On demand: throttling, server errors, lost requests and lost answers.
 
 Tests control the proxy at a second address, with JSON:
 
-  POST /settings {"lag": 3.0, "page": 5, "clock_ahead": 3600}
-  POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see Faults; "*" means every action
+  POST /settings {"lag": 3.0, "page": 5, "clock_ahead": 3600, "attach_seconds": 1, "detach_seconds": 1}
+  POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see faults.py; "*" means every action
   POST /role     {"name": "disco-demo-a0000000"}: returns the credentials that a machine with this role would get
   GET  /log      returns the newest 5000 requests since the last DELETE /log    DELETE /log, DELETE /faults
 """
@@ -27,7 +28,8 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-import policies
+import disks, policies
+from faults import Faults
 
 NAMESPACE = "http://ec2.amazonaws.com/doc/2016-11-15/"
 SKEW_MAX = 5 * 60
@@ -36,7 +38,7 @@ LOG_MAX = 5000
 LISTS = {
     "DescribeInstances": "reservationSet", "DescribeImages": "imagesSet", "DescribeSecurityGroups": "securityGroupInfo",
     "DescribeTags": "tagSet", "DescribeVpcs": "vpcSet", "DescribeSubnets": "subnetSet", "DescribeInstanceTypes": "instanceTypeSet",
-    "DescribeInstanceStatus": "instanceStatusSet", "DescribeSpotPriceHistory": "spotPriceHistorySet",
+    "DescribeInstanceStatus": "instanceStatusSet", "DescribeSpotPriceHistory": "spotPriceHistorySet", "DescribeVolumes": "volumeSet",
 }
 STATES = {"pending": 0, "running": 16, "shutting-down": 32, "terminated": 48, "stopping": 64, "stopped": 80}
 
@@ -96,46 +98,14 @@ class Request:
         return auth.signature(auth.string_to_sign(request, auth.canonical_request(request)), request) == self.signature
 
 
-class Faults:
-    """The faults that a test has requested, and how many more times each one will occur."""
-
-    # throttle: the request is refused because of too many requests, and changes nothing.
-    # error_before, error_after: the answer is a server error. error_after carries out the request, error_before does not.
-    # lose_request, lose_reply: the connection ends without an answer. lose_reply carries out the request, lose_request does not.
-    # slow, late: the answer comes after `seconds`. `slow` carries out the request after this delay, `late` before it.
-    # refuse: the request is refused with `code` and the HTTP status `status` (400 by default), and changes nothing.
-    # pretend: the answer is an empty JSON object with the status 200, but the request changes nothing.
-    KINDS = ("throttle", "error_before", "error_after", "lose_request", "lose_reply", "slow", "refuse", "late", "pretend")
-
-    def __init__(self):
-        self.lock, self.list = threading.Lock(), []
-
-    def add(self, fault):
-        if fault.get("kind") not in self.KINDS:
-            raise ValueError(f"kind is one of {', '.join(self.KINDS)}")
-        with self.lock:
-            self.list.append({"action": "*", "times": 1, **fault})
-
-    def clear(self):
-        with self.lock:
-            self.list.clear()
-
-    def take(self, action, kinds):
-        with self.lock:
-            for fault in self.list:
-                if fault["kind"] in kinds and fault["action"] in ("*", action) and fault["times"] > 0:
-                    fault["times"] -= 1
-                    return fault
-        return None
-
-
 class Proxy:
     def __init__(self, moto, admin, known, issue, machines=None):
         """`moto` is (host, port). `admin` are credentials with all permissions. `known` maps access keys to credentials, and
         `issue(role)` adds new ones."""
         self.moto, self.admin, self.known, self.machines = moto, admin, known, machines
         self.issue, self.roles, self.policies = issue, {}, {}  # access key -> role, role -> {policy's name: document}
-        self.settings = {"lag": 0.0, "page": 0, "clock_ahead": 0.0}
+        self.settings = {"lag": 0.0, "page": 0, "clock_ahead": 0.0, "attach_seconds": 0.0, "detach_seconds": 0.0}
+        self.disks = disks.Disks(self)
         self.faults, self.lock = Faults(), threading.Lock()
         self.log = collections.deque(maxlen=LOG_MAX)
         self.tokens = {}  # (account's region, client token) -> [lock, parameters, ids, reply]
@@ -199,6 +169,11 @@ class Proxy:
             reply = refusal(403, "UnauthorizedOperation", f"You are not authorized to perform this operation on resource: {denied}")
         elif request.action == "RunInstances" and request.form.get("ClientToken") and not dry:
             reply = self.launch_once(request)
+        elif request.action in disks.ACTIONS:
+            try:
+                reply = self.disks.answer(request)
+            except disks.Refused as refused:
+                reply = refusal(403 if refused.args[0] == "UnauthorizedOperation" else 400, *refused.args)
         elif request.form.get("NextToken", "").startswith("from-"):
             reply = self.forward(self.without_page(request))
         else:
@@ -213,6 +188,8 @@ class Proxy:
                 return root
         if request.action in ("ImportKeyPair", "DescribeKeyPairs"):
             self.show_fingerprints(request, root)
+        if request.action == "DescribeVolumes":
+            self.disks.show(root)
         if request.action in LISTS:
             self.cut_page(request, root)
         if self.machines:

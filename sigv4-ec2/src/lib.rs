@@ -29,8 +29,8 @@
 //!
 //! - A call starts no new attempt after [`Client::CALL_TIME_MAX`]. Each attempt has 5 s to connect, and 20 s in total.
 //! - If AWS throttles the request, the call retries with randomized, increasing pauses. If an answer is lost,
-//!   the call repeats the request, because a second delivery changes nothing. The only exception is [`Client::allocate_address`]. A
-//!   repeated launch has the same client token.
+//!   the call repeats the request, because a second delivery changes nothing. The exceptions are [`Client::allocate_address`],
+//!   [`Client::attach_volume`] and [`Client::detach_volume`]. A repeated launch has the same client token.
 //! - If this machine's clock is wrong by more than EC2 accepts, the client uses the service's time.
 //! - There are limits on the size of answers and error messages, and on the number of pages. No error, `Debug` output or log contains a
 //!   secret.
@@ -98,6 +98,7 @@ pub use ops::{
     machines::{InstanceStatus, InstanceType, SpotPrice},
     networks::{Subnet, Vpc},
     tags::Tagged,
+    volumes::{Volume, VolumeAttachment},
 };
 pub use public_key::{PublicKey, PublicKeyError};
 pub use s3::{Objects, S3};

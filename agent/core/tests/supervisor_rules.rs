@@ -25,6 +25,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         link_ports: Default::default(),
         drains: false,
         sizes: Default::default(),
+        disks: Vec::new(),
     }
 }
 

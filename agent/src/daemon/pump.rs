@@ -122,6 +122,7 @@ impl Pump {
             Effect::RemoveMember { node, address, member } => self.peers.remove_member(node, &address, member),
             Effect::Test { node, address } => self.peers.test(node, address),
             Effect::DeleteVolume { node, address, name, number } => volumes::delete(&self.api, node, address, name, number),
+            Effect::OrderDisk { id, to, order } => volumes::order_disk(&self.api, id, to, *order),
             Effect::DeleteFromBucket(number, access) => copies::delete_from_bucket(&self.api, number, *access),
             Effect::CopyVolume(order) => copies::carry_out(&self.api, *order),
             Effect::UploadBackup { id, backup } => backup::upload(&self.api, id, *backup),

@@ -342,6 +342,7 @@ fn begin(
         cluster: identity.cluster_name.clone(),
         commands_max: config.external_commands_max as usize,
         has_provider: config.provider.is_some(),
+        has_disks: matches!(config.provider, Some(ProviderConfig::Aws { .. })),
         images: images.clone(),
         tasks_of_all: match (&config.provider, &config.runner) {
             (Some(ProviderConfig::Local { .. }), None) => Some(data_dir.file("tasks")),

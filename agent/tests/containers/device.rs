@@ -14,7 +14,7 @@ use std::{
 };
 
 /// Creates a blank loop device. Returns the open device and its path. The device exists as long as it is open.
-fn disk() -> (File, String) {
+pub fn disk() -> (File, String) {
     let content = tempfile::tempfile().expect("a temporary file");
     content.set_len(128 << 20).expect("the disk works");
     let control = File::open("/dev/loop-control").expect("this test needs loop devices");

@@ -5,6 +5,7 @@ mod address;
 #[path = "../common/mod.rs"]
 mod common;
 mod device;
+mod disks;
 mod files;
 mod health;
 mod inside;

@@ -457,6 +457,7 @@ pub fn order(number: u64, command: &[&str], change: impl FnOnce(&mut ServiceSpec
         link_ports: Default::default(),
         drains: false,
         sizes: Default::default(),
+        disks: Vec::new(),
     }
 }
 

@@ -204,6 +204,7 @@ pub fn order(number: u64, command: &[&str]) -> TaskOrder {
         link_ports: Default::default(),
         drains: false,
         sizes: Default::default(),
+        disks: Vec::new(),
     }
 }
 

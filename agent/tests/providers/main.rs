@@ -3,6 +3,7 @@
 mod aws;
 mod cloud;
 mod conformance;
+mod disks;
 mod dns;
 mod hosts;
 mod local;

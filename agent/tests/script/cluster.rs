@@ -158,7 +158,7 @@ fn mistakes_in_configure_are_named_with_their_line() {
             "for (const file of ['a.yaml', 'b.yaml']) cluster.stack({ stack: 'blog', file, services: {}, networks: {} });",
             "Error: a.yaml and b.yaml are both the stack `blog`: give one of them another `name`",
         ),
-        ("cluster.volume('a', { disk: '1GiB' });", "`disk`"),
+        ("cluster.volume('a', { disk: '1MiB' });", "`disk` must be a whole number of GiB"),
         ("cluster.link('a', 'b');", "Error: cluster.link() is not available yet in this version"),
         ("secret();", "TypeError: secret()'s name must be a string, not undefined"),
         ("cluster.service('a', { command: ['x'], files: { '/a': secret('a') } });", "service `a`: `files` needs `image`"),

@@ -4,7 +4,6 @@
 
 use super::session::ClusterSession;
 use crate::cluster::status_watch::StatusWatch;
-use crate::render::services::name_of;
 use crate::render::volumes::{self, keeper_of};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
@@ -99,7 +98,7 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
     };
     let old = age(now_ms(), copy.at_ms);
     if name == volume.name {
-        let lost = format!("Later writes to {name} are not in the copy; they stay on {}", name_of(&volume.node, &status.nodes));
+        let lost = format!("Later writes to {name} are not in the copy; they stay on {}", volumes::place_of(volume, status));
         let question = format!("The copy is {old} old. {lost}. Continue with the copy on {}?", node.name);
         if !ask(session.out, target.yes, &question).await? {
             return Err(Failure::negative("nothing was changed"));

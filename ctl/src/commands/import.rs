@@ -42,7 +42,8 @@ pub async fn run(mut session: ClusterSession, name: &str, from: &str, node: Opti
         true => ("replace", "the volume changes only when all data has arrived; try again"),
         false => ("fill", "no partial volume was kept; run the import again"),
     };
-    let ask = v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), size: None };
+    let ask =
+        v1::VolumeAsk { name: name.clone(), number: 0, work: work.into(), node: node.unwrap_or_default().into(), ..Default::default() };
     let (pieces, sent) = async_channel::bounded(AHEAD);
     let mut replies = session.client.volume(ask, sent).await.map_err(|error| error.failure(what.as_str()))?;
     let (meter, done) = (Meter::new(session.out), Arc::new(AtomicU64::new(0)));

@@ -202,6 +202,7 @@ mod tests {
                 state: *state,
                 public_address: String::new(),
                 memory: None,
+                zone: None,
             };
             let seen: Vec<InstanceSeen> = listed.iter().map(seen).collect();
             assert_eq!(are_gone(&seen, "i-1", &both), expected, "{listed:?}");

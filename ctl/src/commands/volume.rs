@@ -54,8 +54,11 @@ async fn inspect(mut session: ClusterSession, name: &str) -> Result<Exit, Failur
     let volume = volume.ok_or_else(|| unknown(&status, name))?;
     // A volume whose name begins with `/` is a folder of the node's machine (a bind mount). The cluster does not manage such folders, so it
     // does not measure their data.
-    let data =
-        if volume.name.starts_with('/') { None } else { Some(look(&mut session, volume).await.map_err(|f| f.inside(what.as_str()))?) };
+    let data = if volume.name.starts_with('/') || !screen::is_usable(volume) {
+        None
+    } else {
+        Some(look(&mut session, volume).await.map_err(|f| f.inside(what.as_str()))?)
+    };
     if session.out.json {
         let mut document = json::volume(volume);
         if let Some(data) = &data {
@@ -147,9 +150,10 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
     let stays = volume.name.starts_with('/');
     // After `disco restore`, a volume has no data until it is filled from a copy. Until then, the volume refers to a node of the old
     // cluster, and the status does not list that node.
-    let has_data = status.nodes.iter().any(|node| node.id == volume.node);
+    let has_data = volume.disk.is_some() || status.nodes.iter().any(|node| node.id == volume.node);
     let then = match (stays, has_data) {
         (true, _) => "The folder stays",
+        _ if volume.disk.is_some() => "Its disk costs money for 7 more days, and is then deleted",
         (false, true) => "Its data is deleted after 7 days",
         (false, false) => "The cluster forgets its copies, and no command brings it back",
     };
@@ -165,7 +169,7 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
 /// Deletes the data of a volume that has already been given up.
 async fn delete(mut session: ClusterSession, volume: &v1::Volume, status: &v1::Status, yes: bool) -> Result<Exit, Failure> {
     let name = screen::numbered(volume);
-    let question = format!("Delete the data of {name} on {} now? Nothing brings it back.", screen::node_of(volume, status));
+    let question = format!("Delete the data of {name} on {} now? Nothing brings it back.", screen::place_of(volume, status));
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was deleted"));
     }
@@ -237,7 +241,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
         let status =
             status.map_err(|e| e.failure("cannot follow the move").hint("the cluster continues it; `disco volume ls` shows it"))?;
         let volume = status.volumes.iter().find(|volume| volume.name == *name).ok_or_else(|| unknown(status, name))?;
-        if volume.node == to.id {
+        if volume.node == to.id && screen::is_usable(volume) {
             return session.changed(&reply, format!("volume {name} is on {}", to.name));
         }
         if volume.moves_to != to.id {
@@ -245,8 +249,15 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
             let why = ends.max_by_key(|event| event.id).map_or("`disco events` shows the reason", |event| &event.text);
             return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
-        if std::mem::replace(&mut told, volume.move_step.clone()) != volume.move_step {
-            progress.line(format!("{name} {}", screen::moves(volume, status)));
+        // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says how.
+        if let Some(problem) = status.problems.iter().find(|problem| problem.starts_with(&format!("the disk of volume {name} is not "))) {
+            return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
+                .because(problem)
+                .hint("the cluster continues the move"));
+        }
+        let step = screen::moves(volume, status);
+        if std::mem::replace(&mut told, step.clone()) != step {
+            progress.line(format!("{name} {step}"));
         }
     }
 }

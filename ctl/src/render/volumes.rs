@@ -4,6 +4,7 @@ use super::services::name_of;
 use crate::terminal::local_time;
 use crate::terminal::table::Table;
 use crate::terminal::text::{Paint, age, short, size};
+use agent::model::disk::DiskStep;
 use proto::v1;
 
 /// A table with one line for each volume.
@@ -13,6 +14,11 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         let users = if volume.used_by.is_empty() { "-".to_owned() } else { volume.used_by.join(" ") };
         let node = status.nodes.iter().find(|node| node.id == volume.node);
         let note = match node {
+            _ if volume.disk.is_some() && !volume.moves_to.is_empty() => moves(volume, status),
+            _ if volume.disk.is_some() => {
+                let failed = problem(volume).map(|why| format!("no new copy: {why}"));
+                disk(volume).into_iter().chain(failed).collect::<Vec<_>>().join("; ")
+            }
             None if newest(volume).is_some() => format!("its node is gone; `disco volume restore {}` goes on with the copy", volume.name),
             None => "its node was removed".to_owned(),
             Some(node) if node.state == "lost" && newest(volume).is_some() => {
@@ -28,7 +34,7 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
         };
         let proved = volume.copies.iter().map(|copies| copies.proved_ms).max().filter(|at_ms| *at_ms > 0);
         let proved = proved.map_or("-".to_owned(), |at_ms| format!("{} ago", age(now_ms, at_ms)));
-        table.row(&[&volume.name, name_of(&volume.node, &status.nodes), &users, &age(now_ms, volume.made_ms), &copy, &proved, &note]);
+        table.row(&[&volume.name, node_of(volume, status), &users, &age(now_ms, volume.made_ms), &copy, &proved, &note]);
     }
     for volume in &status.given_up_volumes {
         let note = match volume.deleted_ms.checked_sub(now_ms) {
@@ -38,9 +44,22 @@ pub fn table(status: &v1::Status, now_ms: u64, paint: Paint) -> String {
             Some(left) if volume.replaced => format!("moved or replaced; this old data is deleted in {}", age(left, 0)),
             Some(left) => format!("given up, deleted in {}; `disco volume restore {}`", age(left, 0), numbered(volume)),
         };
-        table.row(&[&numbered(volume), name_of(&volume.node, &status.nodes), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
+        let note = disk(volume).into_iter().chain([note]).collect::<Vec<_>>().join("; ");
+        table.row(&[&numbered(volume), node_of(volume, status), "-", &age(now_ms, volume.made_ms), "-", "-", &note]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
+}
+
+/// `disk vol-0a1b of 10GiB in eu-central-1a, attached`; `None` if the volume has no disk.
+fn disk(volume: &v1::Volume) -> Option<String> {
+    let v1::Disk { id, bytes, zone, state } = volume.disk.as_ref()?;
+    let id = if id.is_empty() { String::new() } else { format!(" {id}") };
+    Some(format!("disk{id} of {} in {zone}, {state}", size(*bytes)))
+}
+
+/// Whether the volume can be read on its node. Does not check that the node answers.
+pub fn is_usable(volume: &v1::Volume) -> bool {
+    volume.disk.as_ref().is_none_or(|disk| disk.state == DiskStep::Ready.as_str())
 }
 
 /// One copy of a volume.
@@ -81,6 +100,7 @@ pub fn keeper_of<'a>(copies: &'a v1::VolumeCopies, status: &'a v1::Status) -> &'
 /// Describes the progress of the volume's move.
 pub fn moves(volume: &v1::Volume, status: &v1::Status) -> String {
     let step = match volume.move_step.as_str() {
+        _ if volume.disk.is_some() => &disk(volume).unwrap_or_default(),
         "early" => "copying while its services run",
         "last" => "its services stop, and the rest is copied",
         _ => "unpacking",
@@ -107,7 +127,11 @@ pub fn numbered(volume: &v1::Volume) -> String {
 }
 
 pub fn node_of<'a>(volume: &'a v1::Volume, status: &'a v1::Status) -> &'a str {
-    name_of(&volume.node, &status.nodes)
+    if is_detached(volume) { "-" } else { name_of(&volume.node, &status.nodes) }
+}
+
+fn is_detached(volume: &v1::Volume) -> bool {
+    volume.disk.as_ref().is_some_and(|disk| disk.state == DiskStep::Free.as_str())
 }
 
 /// `1.2 GiB in 3120 files`
@@ -125,6 +149,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
         lines.push(("data", if data.exists { amount(data) } else { "none: no task has used it yet".into() }));
     }
     lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
+    lines.extend(disk(volume).map(|text| ("stored on", text)));
     lines.push(("age", age(now_ms, volume.made_ms)));
     lines.push(("used by", if volume.used_by.is_empty() { "-".into() } else { volume.used_by.join(" ") }));
     if let Some(copies) = newest(volume) {
@@ -140,17 +165,22 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
 /// Describes a volume for a confirmation prompt, for example `volume data on n2 (used by db)`.
 pub fn sentence(volume: &v1::Volume, status: &v1::Status) -> String {
     let users = if volume.used_by.is_empty() { "not used".to_owned() } else { format!("used by {}", volume.used_by.join(", ")) };
-    format!("volume {} on {} ({users})", volume.name, name_of(&volume.node, &status.nodes))
+    format!("volume {} on {} ({users})", volume.name, place_of(volume, status))
 }
 
-/// The volumes on a node.
+/// Where the data is: `n2`, or `a disk of 10GiB`.
+pub fn place_of(volume: &v1::Volume, status: &v1::Status) -> String {
+    volume.disk.as_ref().map_or_else(|| node_of(volume, status).to_owned(), |disk| format!("a disk of {}", size(disk.bytes)))
+}
+
+/// The volumes that would be lost with a node. This excludes volumes with a disk.
 pub fn on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
-    status.volumes.iter().filter(move |volume| volume.node == node)
+    status.volumes.iter().filter(move |volume| volume.node == node && volume.disk.is_none())
 }
 
 /// Returns this node's volumes that restored copies have replaced. Their data stays until an administrator deletes it.
 pub fn aside_on<'a>(status: &'a v1::Status, node: &'a str) -> impl Iterator<Item = &'a v1::Volume> {
-    status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0)
+    status.given_up_volumes.iter().filter(move |volume| volume.node == node && volume.deleted_ms == 0 && volume.disk.is_none())
 }
 
 #[cfg(test)]

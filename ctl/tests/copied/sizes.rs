@@ -1,7 +1,7 @@
 //! Tests a volume that has a size limit (the option `size`): the test copies, moves, restores, imports and deletes it. Such a volume is a
 //! file that contains a file system, mounted through a loop device.
 
-use crate::{SOON, common::Project, common::wait_until, declare, fails, folder_of, noise, volumes, writing, written};
+use crate::{SCRIPT, SOON, common::Project, common::wait_until, declare, fails, folder_of, noise, volumes, writing, written};
 use std::fs;
 
 /// Counts the loop devices whose backing file is in this project's folder.
@@ -28,6 +28,8 @@ fn a_volume_keeps_its_size_wherever_its_data_goes_and_nothing_stays_mounted() {
     let project = writing();
     let (lines, photo) = (written(&project).expect("it runs").1, noise(5 << 10));
     fs::write(folder_of(&project, "data").join("photo"), &photo).expect("the disk works");
+    project.write("cluster.js", &SCRIPT.replace("// options", r#"cluster.volume("more", { disk: "1GiB" });"#));
+    fails(&project, &["apply", "--yes"], "`disk` needs a cluster on AWS; leave it out, or limit the volume with `size`");
     // Start a very slow copy, then change the volume's size. The task is down during the change, so the change must not wait for this copy
     // to finish.
     declare(&project, r#"cluster.backups({ rate: "64KiB" });"#);

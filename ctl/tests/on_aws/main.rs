@@ -4,6 +4,9 @@
 #[path = "../common/bucket.rs"]
 mod bucket;
 mod cloud;
+mod disks;
+#[path = "../common/image.rs"]
+mod image;
 #[path = "../common/input.rs"]
 mod input;
 mod killed;

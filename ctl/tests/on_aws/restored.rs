@@ -34,7 +34,7 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     [&lost, &project].iter().for_each(|folder| folder.write("cluster.js", &script));
     lost.ok(&["apply", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);
-    // The test machines cannot run containers, so no service uses this volume. `copied/restored.rs` tests a volume that is in use.
+    // No service uses this volume. `copied/restored.rs` tests a volume that is in use.
     fs::write(files.path().join("photo"), "photo").expect("the disk works");
     lost.ok(&["volume", "import", "data", files.path().to_str().expect("the path is text")]);
     lost.ok(&["volume", "backup", "data"]);

@@ -30,6 +30,8 @@ pub struct RunInstances {
     pub security_groups: Vec<String>,
     /// `None` means the default subnet of a zone that EC2 chooses.
     pub subnet: Option<String>,
+    /// For example `eu-central-1a`; a subnet must be in this zone. `None` means the subnet's zone, or one that EC2 chooses.
+    pub zone: Option<String>,
     /// Whether the instance gets a public IPv4 address. `None` uses the subnet's setting.
     pub public_address: Option<bool>,
     /// Data for cloud-init; at most 16 KiB. Every process on the machine can read it, so it must not contain long-lived secrets.
@@ -82,6 +84,7 @@ impl RunInstances {
             key_name: None,
             security_groups: Vec::new(),
             subnet: None,
+            zone: None,
             public_address: None,
             user_data: Vec::new(),
             tags: Tags::new(),
@@ -117,6 +120,7 @@ impl RunInstances {
         form.put("ClientToken", &self.client_token);
         form.put_some("KeyName", self.key_name.as_deref());
         self.write_network(form);
+        form.put_some("Placement.AvailabilityZone", self.zone.as_deref());
         if !self.user_data.is_empty() {
             form.put("UserData", &BASE64.encode(&self.user_data));
         }
@@ -185,7 +189,7 @@ impl fmt::Debug for RunInstances {
         shown.field("client_token", &self.client_token).field("key_name", &self.key_name).field("subnet", &self.subnet);
         shown.field("security_groups", &self.security_groups).field("public_address", &self.public_address);
         shown.field("user_data", &user_data).field("tags", &self.tags).field("root_disk", &self.root_disk);
-        shown.field("market", &self.market).field("instance_profile", &self.instance_profile);
+        shown.field("zone", &self.zone).field("market", &self.market).field("instance_profile", &self.instance_profile);
         shown.field("terminate_on_shutdown", &self.terminate_on_shutdown).finish()
     }
 }

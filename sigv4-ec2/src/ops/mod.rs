@@ -12,6 +12,7 @@ pub(crate) mod launch;
 pub(crate) mod machines;
 pub(crate) mod networks;
 pub(crate) mod tags;
+pub(crate) mod volumes;
 
 use crate::Error;
 

@@ -12,3 +12,4 @@ mod readback;
 mod running;
 mod s3;
 mod setup;
+mod volumes;

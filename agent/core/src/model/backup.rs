@@ -1,6 +1,7 @@
 //! The options in cluster.js for a project's volumes and their copies. By default, each volume is copied to another node every night.
 
 use super::{
+    disk::DISK_GIB_MAX,
     ids::ClusterId,
     limits::{
         COPIES_KEPT_MS, COPIES_KEPT_MS_MAX, COPIES_KEPT_MS_MIN, COPY_EVERY_MS_MIN, COPY_PAUSE_MS, COPY_PAUSE_MS_MAX, COPY_RATE_MIN,
@@ -38,6 +39,10 @@ pub struct Backups {
     #[n(11)]
     #[cbor(default)]
     pub sizes: BTreeMap<String, u64>,
+    /// The volumes that get a disk of their own, by their names, each with the disk's size in GiB.
+    #[n(12)]
+    #[cbor(default)]
+    pub disks: BTreeMap<String, u32>,
 }
 
 /// How one volume is copied.
@@ -101,11 +106,22 @@ impl Backups {
     /// # Errors
     /// A sentence that names the option whose value is not allowed.
     pub fn check(&self) -> Result<(), String> {
-        if self.volumes.len().max(self.sizes.len()) > VOLUMES_MAX {
+        if self.volumes.len().max(self.sizes.len()).max(self.disks.len()) > VOLUMES_MAX {
             return Err(format!("the script names more than {VOLUMES_MAX} volumes"));
         }
         if self.sizes.values().any(|bytes| !(VOLUME_BYTES_MIN..=VOLUME_BYTES_MAX).contains(bytes)) {
             return Err(format!("`size` must be between {} and {}", size(VOLUME_BYTES_MIN), size(VOLUME_BYTES_MAX)));
+        }
+        for (name, gib) in &self.disks {
+            if !(1..=DISK_GIB_MAX).contains(gib) {
+                return Err(format!("volume `{name}`: `disk` must be from \"1GiB\" to \"{DISK_GIB_MAX}GiB\""));
+            }
+            if self.sizes.contains_key(name) {
+                return Err(format!("volume `{name}`: `disk` is a limit already, so leave out `size`"));
+            }
+            if self.of(name).restore_after_ms.is_some() {
+                return Err(format!("volume `{name}`: a `disk` outlives its node, so leave out `on_loss`"));
+            }
         }
         if self.rate.is_some_and(|rate| rate < COPY_RATE_MIN) {
             return Err(format!("`rate` must be at least {}", size(COPY_RATE_MIN)));

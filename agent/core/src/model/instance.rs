@@ -1,6 +1,9 @@
 //! Instances: machines from a provider, both before and after they join the cluster as nodes.
 
-use super::ids::{NodeId, OperationId};
+use super::{
+    disk::DiskSite,
+    ids::{NodeId, OperationId},
+};
 use alloc::{collections::BTreeMap, string::String};
 use minicbor::{Decode, Encode};
 
@@ -36,6 +39,9 @@ pub struct InstanceRecord {
     #[n(10)]
     #[cbor(default)]
     pub parameters: BTreeMap<String, String>,
+    /// `None` as long as the cluster needs no disks (kind 7).
+    #[n(11)]
+    pub site: Option<DiskSite>,
 }
 
 /// What the provider last reported: EC2's states (DescribeInstances, `instanceState`), plus `Failed` for a refused launch.
@@ -117,6 +123,8 @@ pub struct InstanceSeen {
     pub public_address: String,
     /// The machine's memory in bytes; `None` if the provider does not report it.
     pub memory: Option<u64>,
+    /// The provider's zone; `None` if the provider has no disks.
+    pub zone: Option<String>,
 }
 
 /// Where the cluster's public address is attached.
@@ -148,4 +156,6 @@ pub mod parameter {
     pub const SPOT: &str = "spot";
     /// The provider's identifier for the cluster's public address.
     pub const ADDRESS: &str = "address";
+    /// The zone to launch the machine in. Only the leader sets it, if a disk needs a machine there. By default, the provider chooses.
+    pub const ZONE: &str = "zone";
 }

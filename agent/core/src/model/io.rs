@@ -9,6 +9,7 @@ use super::{
     certificate::{CertificateCall, Certified},
     container::Image,
     copies::{BucketAccess, CopyOrder, CopyOutcome, MoveStep},
+    disk::{DiskAnswer, DiskCall, DiskOrder},
     dns::DnsCall,
     ids::{MemberId, NodeId, OperationId, Ticket},
     ingress::IngressTable,
@@ -235,6 +236,7 @@ pub enum Provided {
     /// All instances of this cluster that the provider knows.
     Described(Vec<InstanceSeen>),
     Attached(Attached),
+    Disk(DiskAnswer),
     /// Start, stop or terminate was accepted.
     Done,
     /// The call failed. If `final_` is set, repeating the same call cannot help.
@@ -309,6 +311,12 @@ pub enum Effect {
     Provide {
         id: u64,
         call: ProviderCall,
+    },
+    /// Tell the node with this id and address to open or close a disk; answered by one `Provided { id }`.
+    OrderDisk {
+        id: u64,
+        to: (NodeId, String),
+        order: Box<DiskOrder>,
     },
     /// One step towards a certificate; answered by one `Certified { id }`.
     Certify {
@@ -395,6 +403,7 @@ pub enum ProviderCall {
         ids: Vec<String>,
         address: String,
     },
+    Disk(DiskCall),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -13,6 +13,7 @@ pub mod command;
 pub mod container;
 pub mod copies;
 pub mod digest;
+pub mod disk;
 pub mod dns;
 pub mod duration;
 pub mod event;

@@ -8,6 +8,7 @@ use super::{
     certificate::CertificateView,
     command::Command,
     digest::Digest,
+    disk::DiskRecord,
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
     image::ImageView,
@@ -386,6 +387,8 @@ pub struct StatusView {
     pub given_up_volumes: Vec<GivenUpVolume>,
     /// The declared sizes of the volumes above, by their names.
     pub volume_sizes: BTreeMap<String, u64>,
+    /// The disks of the volumes above, by the volumes' numbers.
+    pub disks: BTreeMap<u64, DiskRecord>,
     pub images: Vec<ImageView>,
     pub certificates: Vec<CertificateView>,
 }

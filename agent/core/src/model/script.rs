@@ -124,6 +124,7 @@ impl Declaration {
             backups.volumes =
                 core::mem::take(&mut backups.volumes).into_iter().map(|(name, how)| (project.full_name(&name), how)).collect();
             backups.sizes = core::mem::take(&mut backups.sizes).into_iter().map(|(name, size)| (project.full_name(&name), size)).collect();
+            backups.disks = core::mem::take(&mut backups.disks).into_iter().map(|(name, gib)| (project.full_name(&name), gib)).collect();
         }
         Declaration { services, backups, ..self }
     }

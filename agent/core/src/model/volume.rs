@@ -5,7 +5,8 @@
 
 use super::{
     copies::{CopyRecord, CopySource, MoveStep, Repository},
-    ids::NodeId,
+    disk::DiskChange,
+    ids::{NodeId, OperationId},
     limits::{IMPORT_MS_MAX, VOLUME_KEPT_MS},
     topic::Topic,
 };
@@ -16,7 +17,7 @@ use minicbor::{Decode, Encode};
 /// to a folder of its node, the state records that folder as a volume too, under its path, like `/mnt/photos`.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct VolumeRecord {
-    /// The node that has the data. This never changes.
+    /// The node that has the data. This changes only if the volume has a disk (`model::disk`).
     #[n(0)]
     pub node: NodeId,
     #[n(1)]
@@ -255,6 +256,25 @@ pub enum VolumeChange {
         #[n(2)]
         silent_ms: u64,
     },
+    /// Changes the disk of the volume with this number.
+    #[n(19)]
+    Disk {
+        #[n(0)]
+        number: u64,
+        /// The change is refused if this is no longer the disk's turn.
+        #[n(1)]
+        turn: u64,
+        #[n(2)]
+        change: DiskChange,
+    },
+    /// Records the provider's zone of a machine, so that the machine can take disks.
+    #[n(20)]
+    Located {
+        #[n(0)]
+        operation: OperationId,
+        #[n(1)]
+        zone: String,
+    },
 }
 
 impl VolumeChange {
@@ -265,7 +285,7 @@ impl VolumeChange {
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
-            Lost { .. } => Topic::Leader,
+            Lost { .. } | Disk { .. } | Located { .. } => Topic::Leader,
         }
     }
 }

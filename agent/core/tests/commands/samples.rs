@@ -15,6 +15,7 @@ use disco_core::model::{
     container::{ContainerSpec, Content, Image, LocalFiles, Mount, MountSource, Packed},
     copies::{CopyRecord, MoveStep},
     digest::Digest,
+    disk::DiskChange,
     dns::DnsProvider,
     health::{Check, Health, HttpCheck, Milestone},
     ids::{ClusterId, NodeId, OperationId, RequestId},
@@ -219,7 +220,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 15] {
+fn volume_changes() -> [(&'static str, VolumeChange); 17] {
     use VolumeChange::*;
     let changes = [
         Remove { name: "data".into(), used: true },
@@ -237,6 +238,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 15] {
         MoveFailed { repository: 2, why: "the disk is full".into(), is_final: true },
         Zone { node: NodeId(1), rule: "JST-9".into() },
         Lost { name: "data".into(), node: NodeId(1), silent_ms: 60_000 },
+        Disk { number: 1, turn: 1, change: DiskChange::Created("vol-1".into()) },
+        Located { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 }, zone: "a".into() },
     ];
     changes.map(|change| {
         let name = match change {
@@ -255,6 +258,8 @@ fn volume_changes() -> [(&'static str, VolumeChange); 15] {
             MoveFailed { .. } => "VolumeChange::MoveFailed",
             Zone { .. } => "VolumeChange::Zone",
             Lost { .. } => "VolumeChange::Lost",
+            Disk { .. } => "VolumeChange::Disk",
+            Located { .. } => "VolumeChange::Located",
         };
         (name, change)
     })
@@ -447,9 +452,15 @@ fn declare_all(spec: ServiceSpec, settings: SettingsChange) -> Command {
         restore_after_ms: Some(60_000),
     };
     let bucket = Some(Bucket { path: "b/f".into(), endpoint: "https://s3.example.org".into(), region: "r".into(), key: "s3".into() });
-    let sizes = [("data".into(), 1 << 30)].into();
-    let backups =
-        Some(Box::new(Backups { volumes: [("data".into(), backup)].into(), bucket, rate: Some(1 << 20), keep_ms: Some(1 << 30), sizes }));
+    let (sizes, disks) = ([("data".into(), 1 << 30)].into(), [("more".into(), 10)].into());
+    let backups = Some(Box::new(Backups {
+        volumes: [("data".into(), backup)].into(),
+        bucket,
+        rate: Some(1 << 20),
+        keep_ms: Some(1 << 30),
+        sizes,
+        disks,
+    }));
     let services = BTreeMap::from([("web".into(), spec)]);
     let declaration = Declaration { services, keys: texts("colour"), settings, backups };
     Command::Declare { version: 7, declaration: Box::new(declaration) }

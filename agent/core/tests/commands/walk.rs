@@ -315,6 +315,10 @@ impl Walker {
                     }
                     VolumeChange::MoveFailed { repository, .. } => *repository = self.pick(repositories, 99),
                     VolumeChange::Zone { node, .. } => *node = self.node(),
+                    VolumeChange::Disk { number, .. } => *number = self.pick(kept, 99),
+                    VolumeChange::Located { operation, .. } => {
+                        *operation = self.pick(self.state.instances.keys().copied().collect(), *operation)
+                    }
                     VolumeChange::Filled(number) => *number = self.pick(kept, 99),
                     VolumeChange::CopyFailed { repository, volume, .. } => {
                         (*repository, *volume) = (self.pick(repositories, 99), volume.filter(|_| one_in(2)).map(|_| self.pick(kept, 99)));

@@ -77,6 +77,7 @@ fn a_machine_that_was_launched_before_a_recovery_is_terminated() {
             state: InstanceState::Running,
             public_address: String::new(),
             memory: None,
+            zone: None,
         }
     };
     let ends = |play: &mut Play, seen| {

@@ -94,6 +94,7 @@ fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &[u64
             problem: String::new(),
             since_ms: 1_000,
             parameters: BTreeMap::new(),
+            site: None,
         };
         state.instances.insert(operation, instance);
         if *node_state != NodeState::Lost {
@@ -155,6 +156,7 @@ impl Play {
             state: i.state,
             public_address: String::new(),
             memory: memory(i),
+            zone: None,
         };
         let known = |i: &InstanceRecord| Known { operation: i.operation, id: i.id.clone(), expected: true };
         let seen: Vec<InstanceSeen> = self.state.instances.values().map(seen).collect();

@@ -22,6 +22,7 @@ pub struct Cluster {
     pub index: u64,
     pub now: Now,
     pub observed: Observed,
+    pub has_provider: bool,
     clock: ClusterClock,
 }
 
@@ -48,7 +49,8 @@ impl Cluster {
     pub fn new(nodes: u64) -> Cluster {
         let state = State::genesis(ClusterId(1), "c".into(), vec![], joiner(1, 1 << 30), 1_000);
         let now = Now { mono: 100_000, wall: 1_000_000 };
-        let mut cluster = Cluster { state, index: 1, now, observed: Observed::new(now.mono), clock: ClusterClock::new(1, 1_000, 0) };
+        let mut cluster =
+            Cluster { state, index: 1, now, observed: Observed::new(now.mono), has_provider: false, clock: ClusterClock::new(1, 1_000, 0) };
         for id in 2..=nodes {
             cluster.add(id);
         }
@@ -92,7 +94,7 @@ impl Cluster {
             swap_after_ms: 60_000,
             join_expires_ms: 600_000,
             older_programs_ms: 3_600_000,
-            has_provider: false,
+            has_provider: self.has_provider,
             authority: None,
             order_waits_ms: ORDER_WAITS_MS,
             caught_up: &|_| true,

@@ -3,6 +3,8 @@
 mod after;
 mod cluster;
 mod copies;
+mod disks;
+mod healthy;
 mod images;
 mod links;
 mod losses;

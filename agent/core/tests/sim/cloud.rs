@@ -148,6 +148,7 @@ impl Cloud {
             state: instance.state,
             public_address: String::new(),
             memory: Some(memory_at(&instance.address)),
+            zone: None,
         };
         self.instances.iter().filter(|(_, instance)| !instance.vanished).map(seen).collect()
     }

@@ -25,7 +25,7 @@ use disco_core::{
         node::{NodeRecord, NodeState},
         query::Op,
         service::Rollout,
-        task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskState},
+        task::{ImageNews, TaskEvent, TaskNumber, TaskOrder, TaskRecord, TaskState},
         volume::VolumeChange,
     },
 };
@@ -141,7 +141,7 @@ impl Volumes {
             // Skip the check just after a declaration. The leader may have planned this task before the declaration, when this service and
             // another service were still allowed to share the volume.
             if after.stamp_ms > self.declared_ms + PLANNED_WITHIN_MS {
-                self.check_others(after, service, &volumes);
+                self.check_others(after, task, &volumes);
             }
             self.users.insert(task.number, (service.clone(), volumes));
         }
@@ -157,13 +157,16 @@ impl Volumes {
     }
 
     /// Checks that a new task shares a volume only with tasks of other services, and only if those services still declare the volume.
-    fn check_others(&self, state: &State, service: &str, volumes: &[u64]) {
+    fn check_others(&self, state: &State, new: &TaskRecord, volumes: &[u64]) {
+        let service = &new.service;
         for (number, (user, used)) in self.users.iter().filter(|(number, _)| state.tasks.get(number).is_some_and(|t| !t.seen.state.ended()))
         {
             let declared = state.services.get(user).filter(|_| user != service);
             let declared: Vec<u64> =
                 declared.iter().flat_map(|s| s.spec().data()).filter_map(|name| Some(state.volume(name)?.number)).collect();
-            let taken = volumes.iter().find(|volume| used.contains(volume) && !declared.contains(volume));
+            // A stopped machine does not report the end of its tasks. `ebs.rs` checks that they do not write to a detached disk.
+            let has_left = |volume: u64| state.disk(volume).is_some() && state.tasks[number].node != new.node;
+            let taken = volumes.iter().find(|volume| used.contains(volume) && !declared.contains(volume) && !has_left(**volume));
             assert!(taken.is_none(), "violation: {service} gets volume {taken:?}, which task {} of {user} still uses", number.0);
         }
     }
@@ -208,6 +211,7 @@ fn check_tasks_have_their_volumes(state: &State) {
 /// How many machines must stay because they have volumes.
 pub fn machines_with_data(state: &State) -> usize {
     state.machines().filter(|machine| machine.node.is_some_and(|node| state.keeps_data(node).is_some())).count()
+        + crate::ebs::zones_with_disks(state)
 }
 
 fn event(version: Option<u64>, news: ImageNews) -> TaskEvent {
@@ -306,8 +310,10 @@ impl World {
         }
         let lost = order.volumes.iter().find(|number| runtime.stock.deleted.contains(number));
         assert!(lost.is_none(), "violation: task {} uses volume {lost:?}, whose data was deleted", order.number.0);
-        runtime.stock.volumes.extend(&order.volumes);
-        for number in &order.volumes {
+        // `ebs.rs` checks the volumes with disks.
+        let folders = || order.volumes.iter().filter(|number| !order.disks.contains(number));
+        runtime.stock.volumes.extend(folders());
+        for number in folders() {
             *self.checkers.machines.volumes.writers.entry(*number).or_default() += 1;
             let has = |machine: &usize| self.machines[*machine].runtime.stock.volumes.contains(number);
             let places: Vec<usize> = (0..self.machines.len()).filter(has).collect();

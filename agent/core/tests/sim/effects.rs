@@ -129,6 +129,7 @@ impl World {
             }
             Effect::DeleteFromBucket(..) | Effect::UploadBackup { .. } => unreachable!("no simulated script names a bucket"),
             Effect::CopyVolume(order) => self.copy_volume(host, life, *order),
+            Effect::OrderDisk { id, to, order } => self.order_disk(host, life, id, to, *order),
             Effect::Provide { id, call } => {
                 self.note(8, host as u64, || format!("n{host} asks the cloud: {call:?}"));
                 self.later(self.options.cloud_ms, Event::Cloud { host, life, id, call });
@@ -272,8 +273,10 @@ impl World {
                     let hangs = |seen: &&mut InstanceSeen| silent.contains(&seen.id) && self.hangs(self.cloud.instances[&seen.id].host);
                     seen.iter_mut().filter(hangs).for_each(|seen| seen.state = InstanceState::Stopped);
                 }
+                self.add_zones(&mut seen);
                 Provided::Described(seen)
             }
+            ProviderCall::Disk(call) => self.disk_called(call),
             ProviderCall::Start { id } => self.start_instance(&id),
             ProviderCall::Stop { id } => self.stop_instance(&id),
             // The simulation does not use the public address.
@@ -283,15 +286,6 @@ impl World {
                 self.terminate_instance(&id)
             }
         }
-    }
-
-    /// Checks that a node gives up its seat before its machine ends.
-    fn check_has_no_seat(&self, id: &str) {
-        let Some(instance) = self.cloud.instances.get(id).filter(|instance| instance.state != InstanceState::Terminated) else { return };
-        let (Some(member), Some((_, voters, _))) = (self.machines[instance.host].disk.durable.member, self.checkers.newest_voters()) else {
-            return;
-        };
-        assert!(!voters.contains(&member), "violation: {id} is terminated while its member {} votes among {voters:?}", member.0);
     }
 
     fn cloud_answers(&mut self, host: usize, life: u64, id: u64, outcome: Provided) {

@@ -39,6 +39,7 @@ enum Ending {
     Scheduled,
     Hidden,
     VolumeLost,
+    DiskFollows,
     OldDisks,
     DoubledDisk,
     Nothing,
@@ -67,8 +68,12 @@ impl Ending {
         if world.options.on_loss {
             return Ending::VolumeLost;
         }
+        if world.options.ebs && world.ebs.rng.chance(800) {
+            return Ending::DiskFollows;
+        }
         match world.rng.below(8) {
-            0 if calm => Ending::AgentAway,
+            // The simulated cloud reports a machine as stopped while its daemon is down, so the cluster would move its disks.
+            0 if calm && !world.options.ebs => Ending::AgentAway,
             1 if calm => Ending::NodeComes,
             2 if calm => Ending::TooFew(BelowMin::Stop),
             3 if world.options.services => Ending::TooFew(BelowMin::Pause),
@@ -91,6 +96,7 @@ pub fn play_in(world: &mut World) {
         Ending::Scheduled => schedules::play_in(world),
         Ending::Hidden => reach::play_in(world),
         Ending::VolumeLost => leases::play_in(world),
+        Ending::DiskFollows => crate::ebs_ending::play_in(world),
         Ending::OldDisks => returns::disks_go_back(world),
         Ending::DoubledDisk => returns::a_disk_is_doubled(world),
         Ending::Nothing => {}

@@ -172,6 +172,7 @@ impl World {
         let replica = self.replica(leader).expect("a leader runs");
         let (missing, blocked) = self.missing_tasks(replica.state());
         let missing = missing.or_else(|| self.missing_names(replica.state(), replica.state().stamp_ms));
+        let missing = self.missing_disks(replica.state()).or(missing);
         self.workload.blocked = blocked;
         missing
     }

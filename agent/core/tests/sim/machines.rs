@@ -219,6 +219,15 @@ fn check_claims(node: Option<&NodeRecord>) {
 }
 
 impl World {
+    /// Checks that a node gives up its seat before its machine ends.
+    pub fn check_has_no_seat(&self, id: &str) {
+        let Some(instance) = self.cloud.instances.get(id).filter(|instance| instance.state != InstanceState::Terminated) else { return };
+        let (Some(member), Some((_, voters, _))) = (self.machines[instance.host].disk.durable.member, self.checkers.newest_voters()) else {
+            return;
+        };
+        assert!(!voters.contains(&member), "violation: {id} is terminated while its member {} votes among {voters:?}", member.0);
+    }
+
     /// Checks that a healthy voter is replaced only by a better node, and not by a node that only claims to have more memory.
     pub fn check_swap(&self, group: &Membership) {
         let Some(state) = self.checkers.machines.state().filter(|_| group.is_joint()) else { return };

@@ -19,6 +19,8 @@ mod containers;
 mod counts;
 mod crowd;
 mod disk;
+mod ebs;
+mod ebs_ending;
 mod effects;
 mod epilogue;
 mod faults;

@@ -125,6 +125,10 @@ mutants! {
     LeaseNotEnforced "lease-not-enforced" |o| { group(o); calm(o); containers(o); (o.on_loss, o.safety_ms) = (true, 2_000) },
     // When a volume is moved, the new volume is filled from the early copy, which was made while the services were still writing.
     MoveLosesWrites "move-loses-writes" |o| { group(o); containers(o); (o.whim_every_ms, o.safety_ms) = (500, 25_000) },
+    // The provider detaches the disk of a silent node, and does not check that the machine is stopped.
+    DetachedBySilence "detached-by-silence" |o| { ebs(o); (o.partition_every_ms, o.partition_ms) = (4_000, (6_000, 14_000)) },
+    // A repeated call creates a second disk for a volume.
+    DiskWithoutClientToken "disk-without-client-token" |o| { ebs(o); (o.cloud_lost, o.cloud_twice) = (200, 300) },
     // The runtime reports a program as healthy as soon as it runs.
     HealthyTooEarly "healthy-too-early" |o| { script(o); (o.health, o.waits, o.older_build, o.upgrade_every_ms) = (true, true, false, 0) },
     // A service waits only for another service to start, although it should wait for that service to be healthy.
@@ -230,6 +234,12 @@ fn certificates(options: &mut Options) {
 fn containers(options: &mut Options) {
     script(options);
     (options.containers, options.older_build, options.upgrade_every_ms) = (true, false, 0);
+}
+
+fn ebs(options: &mut Options) {
+    group(options);
+    containers(options);
+    (options.ebs, options.safety_ms) = (true, 30_000);
 }
 
 fn links(options: &mut Options) {

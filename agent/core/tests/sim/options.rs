@@ -120,6 +120,8 @@ pub struct Options {
     pub registry_ms: (u64, u64),
     /// Whether volumes have the option `on_loss`. If so, the history ends with a fault on a node that has such a volume.
     pub on_loss: bool,
+    /// Whether all volumes have a `disk`.
+    pub ebs: bool,
     /// Whether some services have health checks. `waits`: whether one of these services waits until the other is healthy.
     pub health: bool,
     pub waits: bool,
@@ -166,6 +168,7 @@ impl Options {
         } else {
             options.draw_disks(&mut Rng::new(origin.seed.rotate_left(44) ^ !origin.seed));
             options.on_loss = Rng::new(origin.seed.rotate_left(53) ^ !origin.seed).chance(200);
+            options.ebs = Rng::new(origin.seed.rotate_left(27) ^ !origin.seed).chance(200);
         }
         // The cluster refuses services with secrets until an upgrade is finished.
         options.secrets &= options.services && !options.older_build;
@@ -174,6 +177,11 @@ impl Options {
         // A script cannot declare containers until an upgrade is finished, and some upgrades stay unfinished.
         options.containers &= !options.older_build;
         options.on_loss &= options.containers;
+        options.ebs &= options.containers && !options.on_loss;
+        if options.ebs {
+            // EC2 never reports a machine as stopped because a process hangs. `ebs.rs` does not model copies of a machine's own disk.
+            (options.hang_every_ms, options.old_disk_every_ms, options.double_every_ms) = (0, 0, 0);
+        }
         options.health &= !options.older_build;
         // Public names also need a finished upgrade. In addition, they rule out large clock jumps, which would make certificates expire
         // unpredictably.
@@ -264,6 +272,7 @@ impl Options {
             registry_every_ms: 0,
             registry_ms: (0, 0),
             on_loss: false,
+            ebs: false,
             health: false,
             waits: false,
             public: false,

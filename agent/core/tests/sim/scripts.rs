@@ -157,6 +157,9 @@ impl World {
                     if self.options.on_loss {
                         crate::leases::declare(&mut declared);
                     }
+                    if self.options.ebs {
+                        crate::ebs::declare(&mut declared);
+                    }
                     if self.options.links {
                         crate::service_links::declare(&mut declared);
                     }

@@ -183,7 +183,8 @@ fn has_volumes_for(state: &State, service: &ServiceRecord, node: &NodeRecord) ->
         let given_up = |name: &str| needs(name) && !user.spec().data().any(|declared| declared == name);
         task.node == node.id && user.name != service.name && user.specs.get(&task.version).is_some_and(|spec| spec.data().any(given_up))
     };
-    let is_elsewhere = |name: &str| state.volume(name).is_some_and(|volume| volume.node != node.id);
+    let lacks_disk = |name: &str| state.declared_disk(name).is_some() && state.instance_of(node.id).is_none();
+    let is_elsewhere = |name: &str| lacks_disk(name) || state.volume(name).is_some_and(|volume| volume.node != node.id);
     !service.spec().data().any(is_elsewhere) && !state.tasks.values().any(keeps)
 }
 

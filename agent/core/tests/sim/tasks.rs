@@ -243,7 +243,7 @@ impl World {
                 if life != self.machines[host].life || !self.is_up(host) {
                     return;
                 }
-                if self.rng.chance(self.options.task_trouble / 10) {
+                if self.rng.chance(self.options.task_trouble / 10) || !self.mount_disks(host, &order) {
                     let event = TaskEvent::NotStarted { why: "no such file".into() };
                     return self.input(host, Input::Task { number: order.number, event });
                 }

@@ -102,6 +102,8 @@ pub struct NodeFacts {
     pub commands_max: usize,
     /// Whether this node can create and delete machines.
     pub has_provider: bool,
+    /// Whether this node's provider can create disks for volumes.
+    pub has_disks: bool,
     pub images: Arc<Images>,
     /// The folder with this node's tasks. Set only if all nodes are processes of the same user on this machine. In that case, either all
     /// nodes can run containers or none can, so a check on this node is enough.
@@ -276,6 +278,11 @@ impl Runner {
                 }
                 report.registrations = declared.to_be_called();
                 let mut declaration = declared.declaration;
+                if let Some(name) = declaration.backups.iter().flat_map(|all| all.disks.keys()).find(|_| !self.node_facts.has_disks) {
+                    return Ok(Err(format!(
+                        "volume `{name}`: `disk` needs a cluster on AWS; leave it out, or limit the volume with `size`"
+                    )));
+                }
                 let (is_plan, files) = (is_plan(call), FileList::of(&call.modules.files));
                 if (is_plan || !call.images.stay)
                     && let Err(why) = self.can_run_containers(&declaration).await

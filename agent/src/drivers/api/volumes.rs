@@ -20,14 +20,21 @@ use crate::{
             refusal::{refuse, wrong_reply},
         },
     },
-    model::{ids::NodeId, io::Input, node::NodeState, query::Principal},
+    model::{
+        codec,
+        disk::{DiskAnswer, DiskChange, DiskOrder, DiskStep},
+        ids::NodeId,
+        io::{Input, Provided},
+        node::NodeState,
+        query::Principal,
+    },
 };
 use futures_lite::{StreamExt, future, stream};
 use proto::v1::{
     self, forward_reply::Reply, forward_request::Request as Wire, volume_input::Input as In, volume_output::Output as Out,
     write_request::Op,
 };
-use std::sync::Arc;
+use std::{sync::Arc, time::Duration};
 use tonic::{Status, Streaming};
 
 type Answer = future::Boxed<Result<v1::VolumeData, Status>>;
@@ -40,6 +47,9 @@ const FILL: &str = "fill";
 const REPLACE: &str = "replace";
 const PASSWORD: &str = "password";
 const DELETE: &str = "delete";
+const DISK: &str = "disk";
+/// How many seconds an import waits for its disk.
+const DISK_WAIT_S: u32 = 180;
 
 /// Serves a user's request. The volume may be on any node.
 ///
@@ -113,6 +123,23 @@ pub fn delete(api: &Arc<Api>, node: NodeId, address: String, name: Option<String
     spawner.0.spawn(work).detach();
 }
 
+/// Tells a node to open or close a disk. Reports the result to the replica as `Provided { id }`.
+pub fn order_disk(api: &Arc<Api>, id: u64, to: (NodeId, String), order: DiskOrder) {
+    let api = api.clone();
+    let spawner = api.peers.spawner().clone();
+    let work = async move {
+        let DiskOrder { name, number, id: disk, turn, opens, may_format } = order;
+        let disk = Some(v1::DiskOrder { id: disk, turn, opens, may_format });
+        let ask = v1::VolumeAsk { name, number, work: DISK.into(), disk, ..Default::default() };
+        let outcome = match on_node(api.clone(), to, ask, nothing()).await {
+            Ok(_) => Provided::Disk(DiskAnswer::Changed(if opens { DiskChange::Opened } else { DiskChange::Closed })),
+            Err(status) => Provided::Failed { why: status.message().to_owned(), final_: false },
+        };
+        api.replica.report(Input::Provided { id, outcome });
+    };
+    spawner.0.spawn(work).detach();
+}
+
 async fn ask_of(input: &mut Streaming<v1::VolumeInput>) -> Result<v1::VolumeAsk, Status> {
     match input.message().await?.and_then(|first| first.input) {
         Some(In::Ask(ask)) => Ok(ask),
@@ -172,11 +199,16 @@ fn of_runner(api: Arc<Api>, ask: v1::VolumeAsk, pieces: Pieces) -> Answer {
             LOOK => VolumeWork::Look,
             FILL => VolumeWork::Fill,
             DELETE => VolumeWork::Delete,
+            DISK if ask.disk.is_some() => VolumeWork::Disk,
             other => return Err(refuse("invalid", format!("`work` has the unknown value `{other}`"))),
         };
         let broken =
             |error: std::io::Error| refuse("unavailable", format!("the runner (the process that runs tasks) does not answer: {error}"));
-        let connection = api.runner.volume(ask.name, ask.number, work, ask.size).await.map_err(broken)?;
+        let connection = api.runner.volume(ask.name.clone(), ask.number, work, ask.size).await.map_err(broken)?;
+        if let (VolumeWork::Disk, Some(v1::DiskOrder { id, turn, opens, may_format })) = (work, ask.disk) {
+            let order = DiskOrder { name: ask.name, number: ask.number, id, turn, opens, may_format };
+            connection.write_message(&codec::encode(&order)).await.map_err(broken)?;
+        }
         if work == VolumeWork::Fill {
             let mut is_complete = false;
             while let Ok(piece) = pieces.recv().await {
@@ -225,7 +257,10 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
     let status = api.leaders_status(principal.clone()).await?;
     let new = status.given_up_volumes.iter().find(|volume| volume.import == Some(import));
     let v1::Volume { number, size, .. } = *new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
-    let arrived = on_node(api.clone(), (node, address), v1::VolumeAsk { number, size, work: FILL.into(), ..ask }, pieces).await;
+    let arrived = match until_usable(&api, &principal, status, number).await {
+        Ok(()) => on_node(api.clone(), (node, address), v1::VolumeAsk { number, size, work: FILL.into(), ..ask }, pieces).await,
+        Err(status) => Err(status),
+    };
     let done = match arrived {
         Ok(data) => {
             let restore = v1::VolumeRestore { number, replace, import: Some(import) };
@@ -239,6 +274,20 @@ async fn import(api: Arc<Api>, principal: Principal, ask: v1::VolumeAsk, pieces:
         log::warn!("cannot yet delete the data of a failed import: {}", why.message());
     }
     done
+}
+
+/// Waits until the new volume with this number has its disk, if it needs one.
+async fn until_usable(api: &Arc<Api>, principal: &Principal, mut status: v1::Status, number: u64) -> Result<(), Status> {
+    for _ in 0..DISK_WAIT_S {
+        let new = status.given_up_volumes.iter().find(|volume| volume.number == number);
+        let new = new.ok_or_else(|| refuse("not_found", "the new volume was deleted meanwhile"))?;
+        if new.disk.as_ref().is_none_or(|disk| disk.state == DiskStep::Ready.as_str()) {
+            return Ok(());
+        }
+        async_io::Timer::after(Duration::from_secs(1)).await;
+        status = api.leaders_status(principal.clone()).await?;
+    }
+    Err(refuse("unavailable", format!("its disk is not ready: {}", status.problems.join("; "))))
 }
 
 async fn write(api: &Arc<Api>, principal: Principal, op: Op) -> Result<(), Status> {

@@ -214,14 +214,15 @@ struct Files {
 }
 
 impl Files {
-    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume.
+    /// Whether this process must abort because a task needs the volume's lock in order to resize the volume, or because the
+    /// volume's disk must leave this node.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {
         if self.must_give_way() {
-            return Err(io::Error::other("the volume is being resized"));
+            return Err(io::Error::other("the volume is being resized or moved"));
         }
         send(&mut self.stream, &FromChild::Ask(ask))
     }

@@ -75,6 +75,7 @@ impl Provider for HostsProvider {
             state,
             public_address: String::new(),
             memory: None,
+            zone: None,
         });
         Ok(seen.collect())
     }

@@ -165,6 +165,7 @@ impl Provider for LocalProvider {
                 state,
                 public_address: String::new(),
                 memory: None,
+                zone: None,
             });
         }
         Ok(seen)

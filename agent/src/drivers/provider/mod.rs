@@ -16,6 +16,7 @@ pub use hosts::{Host, HostsProvider};
 pub use local::{LocalProvider, address_of};
 
 use crate::model::{
+    disk::{DiskAnswer, DiskCall},
     ids::{ClusterId, OperationId},
     instance::{Attached, InstanceSeen, InstanceState},
     io::{Provided, ProviderCall},
@@ -76,6 +77,14 @@ pub trait Provider: Send + Sync {
     /// # Errors
     /// There is no such address or instance, or the provider cannot move addresses.
     fn attach(&self, ids: &[String], address: &str) -> Result<Attached, ProviderError>;
+
+    /// Carries out one step for the disk of a volume, as far as that is possible without waiting. A call may be repeated.
+    ///
+    /// # Errors
+    /// The provider has no disks, refuses the change, or does not answer.
+    fn disk(&self, _call: &DiskCall) -> Result<DiskAnswer, ProviderError> {
+        Err(ProviderError::Unsupported { kind: self.kind(), what: "create disks" })
+    }
 
     /// Lists the changes that were made outside of Disco to the resources that the launch `parameters` name.
     ///
@@ -144,6 +153,7 @@ pub fn carry_out(provider: &dyn Provider, call: &ProviderCall) -> Provided {
         ProviderCall::Stop { id } => done(provider.stop(id)),
         ProviderCall::Terminate { id } => done(provider.terminate(id)),
         ProviderCall::Attach { ids, address } => provider.attach(ids, address).map(Provided::Attached),
+        ProviderCall::Disk(call) => provider.disk(call).map(Provided::Disk),
     };
     outcome.unwrap_or_else(|e| Provided::Failed { final_: e.is_final(), why: e.remedy().unwrap_or_else(|| with_causes(&e)) })
 }
@@ -188,6 +198,9 @@ impl ProviderError {
     fn remedy(&self) -> Option<String> {
         match self {
             ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),
+            ProviderError::Cloud { what, .. } if aws::is_about_disks(what) && aws::is_denied(self) => Some(format!(
+                "the nodes' role may not {what}: `disco apply` updates the role's permissions, unless client.js names the role"
+            )),
             _ => None,
         }
     }

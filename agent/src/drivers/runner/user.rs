@@ -161,6 +161,7 @@ mod tests {
                 link_ports: Default::default(),
                 drains: false,
                 sizes: Default::default(),
+                disks: Vec::new(),
             }
         };
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));

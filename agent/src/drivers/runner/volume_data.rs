@@ -4,7 +4,7 @@ use super::{
     container::volumes,
     copying, layers,
     message::Message,
-    storage::{delete, device, look},
+    storage::{delete, device, disk, look},
     wire::{self, VolumeAnswer, VolumeData, VolumeWork},
 };
 use crate::{drivers::helpers, model::ids::ClusterId};
@@ -43,6 +43,11 @@ pub(super) async fn serve(
             Ok(()) => VolumeAnswer::Data(VolumeData::default()),
             Err(error) => VolumeAnswer::Refused(error.to_string()),
         },
+        VolumeWork::Disk => {
+            let order = wire::receive(&mut &*stream).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+            let done = helpers::unblock(move || disk::carry_out(&path, &order)).await;
+            done.map_or_else(|error| VolumeAnswer::Refused(error.to_string()), |()| VolumeAnswer::Data(VolumeData::default()))
+        }
         VolumeWork::Copy => {
             if let Some(around) = path.parent() {
                 fs::DirBuilder::new().recursive(true).mode(0o700).create(around)?;

@@ -213,6 +213,9 @@ pub enum VolumeWork {
     /// as answers.
     #[n(3)]
     Copy,
+    /// Open or close the volume's disk. A `DiskOrder` follows.
+    #[n(4)]
+    Disk,
 }
 
 /// The answer to [`Request::Volume`].

@@ -117,9 +117,11 @@ pub fn volume(volume: &v1::Volume) -> Value {
         })
     });
     let copies: Vec<Value> = copies.collect();
+    let disk =
+        volume.disk.as_ref().map(|disk| json!({ "id": some(&disk.id), "bytes": disk.bytes, "zone": disk.zone, "state": disk.state }));
     json!({
         "name": name, "node": node, "made_ms": made_ms, "used_by": used_by, "number": number, "deleted_ms": deleted_ms, "copies": copies,
-        "moves_to": some(&volume.moves_to), "size": volume.size,
+        "moves_to": some(&volume.moves_to), "size": volume.size, "disk": disk,
     })
 }
 

@@ -7,6 +7,7 @@ use crate::model::{
     codec,
     container::Image,
     copies::{MoveStep, Repository},
+    disk::DiskRecord,
     event::Event,
     ids::{ClusterId, MemberId, NodeId},
     image::ImageView,
@@ -127,8 +128,11 @@ pub fn peers(peers: Vec<Peer>) -> Vec<v1::PeerAddress> {
 }
 
 pub fn status(view: StatusView) -> v1::Status {
-    let StatusView { leader, voters, volume_sizes, .. } = view;
-    let with_size = |volume: v1::Volume| v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume };
+    let StatusView { leader, voters, volume_sizes, disks, .. } = view;
+    let with_size = |volume: v1::Volume| match disks.get(&volume.number) {
+        Some(disk) => with_disk(volume, disk),
+        None => v1::Volume { size: volume_sizes.get(&volume.name).copied(), ..volume },
+    };
     let first = view.projects.first().cloned().unwrap_or_default();
     let places: BTreeMap<_, _> = view.nodes.iter().map(|node| (node.id, (node.state, node.address.clone()))).collect();
     let shown = |record: NodeRecord| {
@@ -188,6 +192,12 @@ fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
         move_step: move_step.into(),
         ..Default::default()
     }
+}
+
+fn with_disk(volume: v1::Volume, disk: &DiskRecord) -> v1::Volume {
+    let (id, bytes) = (disk.id.clone().unwrap_or_default(), u64::from(disk.gib) << 30);
+    let moves_to = disk.moves_to.map(|to| to.to_string()).unwrap_or_default();
+    v1::Volume { disk: Some(v1::Disk { id, bytes, zone: disk.zone.clone(), state: disk.step.as_str().into() }), moves_to, ..volume }
 }
 
 fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::VolumeCopies {

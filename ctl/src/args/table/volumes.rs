@@ -93,7 +93,8 @@ Owners (as numbers), modes, links and extended attributes stay the same. To read
         summary: "give up a volume; its data is deleted after 7 days",
         about: "A service that uses the volume restarts with an empty one. The cluster never removes a node with volumes, and never ends
 its machine, until you give up these volumes. `disco volume restore` brings a volume back as long as its data exists.
-To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.",
+To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `disco volume ls` shows it.
+A volume with `disk` does not keep its machine from ending. AWS charges for the disk until its data is deleted.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Rm { name: w.required(0), yes: w.switch("yes") })),
     },
     Spec {
@@ -128,7 +129,8 @@ To delete the data of a given-up volume at once, name it as NAME.NUMBER, as `dis
         summary: "move a volume and its services to another node",
         about: "The services stop until the new node has all data, so no write is lost. Their other volumes move too.
 The cluster completes the move even if you interrupt this command. To cancel the move, give the volume's current node as NODE.
-If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.",
+If the move fails, the services continue on the old node. If it succeeds, the old data is deleted after 7 days.
+A volume with `disk` is not copied: its disk is attached to the new node, which must be in the same zone.",
         parse: |w| Ok(Command::Volume(VolumeCommand::Move { name: w.required(0), node: w.required(1), yes: w.switch("yes") })),
     },
     Spec {

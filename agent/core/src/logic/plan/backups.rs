@@ -56,6 +56,7 @@ fn request(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<Comma
 /// The volumes that should be copied and whose nodes are alive, each with the time between two copies.
 fn wanted<'a>(input: &'a PlanInput) -> impl Iterator<Item = (&'a str, &'a VolumeRecord, u64)> {
     let volumes = input.state.volumes().filter(|(name, volume)| !name.starts_with('/') && input.has_alive(volume.node));
+    let volumes = volumes.filter(|(_, volume)| input.state.is_usable(volume.number));
     volumes.filter_map(|(name, volume)| Some((name, volume, input.state.backup_of(name).every_ms?)))
 }
 

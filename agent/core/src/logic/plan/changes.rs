@@ -85,6 +85,9 @@ pub fn changes(state: &State, project: &Project, declaration: &Declaration) -> V
         let restarts = if state.users_of_volume(name).next().is_some() { "; its services restart" } else { "" };
         add('~', format!("volume {}", project.short_name(name)), format!("size {old} -> {new}{restarts}"));
     }
+    for (name, gib) in after.disks.iter().filter(|(name, gib)| before.disks.get(*name) != Some(gib)) {
+        add('~', format!("volume {}", project.short_name(name)), format!("a disk of {gib} GiB, for which AWS charges"));
+    }
     changes
 }
 

@@ -73,5 +73,5 @@ fn all(state: &State, leader: NodeId) -> Vec<Work> {
         let nodes = [volume.node, repository.node().unwrap_or(leader)];
         Some(Work { repository: number, volume: volume.number, nodes, turn: Some(repository.turn) })
     });
-    moved.into_iter().chain(filled).chain(copied).collect()
+    moved.into_iter().chain(filled).chain(copied).filter(|work| state.is_usable(work.volume)).collect()
 }

@@ -4,7 +4,7 @@
 //! decision to launch a machine is a command in the log. The launch has an operation id, so any leader may repeat the provider call without
 //! creating a second machine.
 
-use super::{Call, CallKey, Decision, Found, PlanInput};
+use super::{Call, CallKey, Decision, Found, PlanInput, disks};
 use crate::model::{
     command::Command,
     ids::OperationId,
@@ -94,6 +94,7 @@ fn pursue_desired_state(input: &PlanInput, instance: &InstanceRecord, decisions:
         return;
     };
     match (instance.desired, instance.state) {
+        (InstanceDesired::Running, InstanceState::Stopped) if disks::delays_start(input, instance) => {}
         (InstanceDesired::Running, InstanceState::Stopped) if !input.state.destroying => call(Call::Start { operation, id }),
         (InstanceDesired::Stopped, InstanceState::Running | InstanceState::Pending) => call(Call::Stop { operation, id }),
         (InstanceDesired::Terminated, _) => {
@@ -133,6 +134,10 @@ fn describe(input: &PlanInput, decisions: &mut Vec<Decision>) {
     let mut every_ms = if input.observed.attachment.is_recent(input.now.mono) { DESCRIBE_ALERT_MS } else { DESCRIBE_CALM_MS };
     for instance in input.state.instances.values().filter(|i| !i.ended()) {
         every_ms = every_ms.min(describe_interval_ms(input, instance));
+    }
+    // A disk may be waiting for a machine whose zone is not known yet.
+    if input.state.needs_disks() && input.state.machines().any(|machine| machine.site.is_none()) {
+        every_ms = every_ms.min(DESCRIBE_ALERT_MS);
     }
     // After a recovery from a lost majority, ask the provider at once, and ask often while there are machines to end.
     let is_blind = input.state.epoch > 0 && input.observed.described_at().is_none();

@@ -34,7 +34,8 @@ pub(super) fn notes(input: &PlanInput) -> impl Iterator<Item = String> {
 /// Returns a hint that tells the user how to restore a volume of a lost node. Names only the first volume that has a copy;
 /// `disco volume ls` shows all.
 pub(super) fn way_out(input: &PlanInput, node: NodeId) -> Option<String> {
-    input.state.volumes().filter(|(_, volume)| volume.node == node).find_map(|(name, volume)| {
+    let mut lost = input.state.volumes().filter(|(_, volume)| volume.node == node && input.state.disk(volume.number).is_none());
+    lost.find_map(|(name, volume)| {
         let reachable = input.state.copies_elsewhere(volume).filter(|copies| copies.node().is_none_or(|node| input.has_alive(node)));
         let at_ms = reachable.filter_map(|copies| copies.at_ms()).max()?;
         let age = rough(input.stamp_ms().saturating_sub(at_ms));

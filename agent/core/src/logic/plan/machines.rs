@@ -6,10 +6,10 @@
 //! be ended. Machines become surplus only when the wanted number of nodes is lowered.
 //!
 //! The plan never ends a machine with volumes, because only a user may decide to discard data. Such a machine is repaired, or stays as it
-//! is.
+//! is. Volumes with a disk do not count, because they outlive the machine. But one machine stays in each zone with a disk.
 
 use super::{
-    Decision, PlanInput,
+    Decision, PlanInput, disks,
     instances::{LAUNCH_SETTLES_AFTER_MS, billed_strays, may_repeat},
 };
 use crate::model::{
@@ -48,6 +48,11 @@ pub(super) fn problem(input: &PlanInput) -> Option<String> {
             keeping.join("; ")
         ));
     }
+    let mut may_end = input.state.machines().filter(|i| !has_data(input, i)).peekable();
+    if too_many(input) > 0 && may_end.peek().is_some() && may_end.all(|i| disks::is_last_in_zone(input.state, i, &[])) {
+        let remedy = "`disco volume restore NAME --to NODE` makes a disk in another zone";
+        return Some(format!("more than {desired} machines stay, because each zone with a disk needs one; {remedy}"));
+    }
     let missing = missing(input);
     let why = match input.state.launch_obstacle(input.launches_counted_at()) {
         Some(launch_obstacle) => format!("no machine is launched for them: {launch_obstacle}"),
@@ -73,7 +78,8 @@ fn missing(input: &PlanInput) -> usize {
     let nodes = desired.saturating_sub(machines + others().count());
     let able = machines + others().filter(|node| node.admitted == Role::Manager).count();
     let managers = (input.state.settings.managers as usize).min(desired).saturating_sub(able);
-    nodes.max(managers)
+    // A node that was started by hand takes no disks, so it cannot replace the last machine in a disk's zone.
+    nodes.max(managers).max(disks::zones_without_machine(input.state).min(desired.saturating_sub(machines)))
 }
 
 /// Whether a node that a user started by hand counts as one of the wanted nodes. It counts from the moment it first becomes ready until it
@@ -98,8 +104,13 @@ fn launch(input: &PlanInput, decisions: &mut Vec<Decision>) {
         return;
     }
     let count = if refused { 1 } else { missing(input) };
+    // If a zone is chosen, launch only one machine. The next plan counts that machine, and chooses the zone again.
+    let zone = disks::zone_to_launch_in(input, missing(input) == 1);
+    let count = if zone.is_some() { 1 } else { count };
     for ordinal in (input.state.next_ordinal..).take(count.min(launches_allowed(input))) {
-        decisions.push(Decision::Propose(Command::Launch { ordinal, parameters: parameters(input) }));
+        let mut parameters = parameters(input);
+        parameters.extend(zone.map(|zone| (parameter::ZONE.to_owned(), zone.to_owned())));
+        decisions.push(Decision::Propose(Command::Launch { ordinal, parameters }));
     }
 }
 
@@ -125,16 +136,25 @@ fn end_surplus(input: &PlanInput, too_many: usize, decisions: &mut Vec<Decision>
     // A volume that was removed or replaced (a given-up volume) keeps its data for a while, and a user may still want that data. So
     // machines with such data end later than others. But a machine whose node is not alive always ends before a machine whose node is
     // alive.
-    let has_given_up = |i: &InstanceRecord| input.state.given_up_volumes().any(|volume| Some(volume.record.node) == i.node);
+    let given_up = || input.state.given_up_volumes().filter(|volume| input.state.disk(volume.record.number).is_none());
+    let has_given_up = |i: &InstanceRecord| given_up().any(|volume| Some(volume.record.node) == i.node);
+    // Prefer to end machines without disks, because a service is down while its disk moves.
+    let has_disk = |i: &InstanceRecord| input.state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == i.node);
     let is_present = |i: &InstanceRecord| i.node.and_then(|node| input.state.nodes.get(&node)).is_some_and(|node| input.is_alive(node));
-    victims.sort_by_key(|i| (is_present(i), has_given_up(i), worth(input, i), u32::MAX - i.ordinal));
-    decisions.extend(victims.into_iter().take(too_many).map(|victim| end(input, victim, EndReason::TooMany)));
+    victims.sort_by_key(|i| (is_present(i), has_given_up(i), has_disk(i), worth(input, i), u32::MAX - i.ordinal));
+    let mut ending = Vec::new();
+    for victim in victims {
+        if ending.len() < too_many && !disks::is_last_in_zone(input.state, victim, &ending) {
+            ending.push(victim);
+        }
+    }
+    decisions.extend(ending.into_iter().map(|victim| end(input, victim, EndReason::TooMany)));
 }
 
 /// If there are too many machines and all but one have volumes, that one machine must end. Returns its node. If that node is the leader,
 /// another node must become the leader first.
 pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
-    let mut may_end = input.state.machines().filter(|i| !has_data(input, i));
+    let mut may_end = input.state.machines().filter(|i| !has_data(input, i) && !disks::is_last_in_zone(input.state, i, &[]));
     let only = may_end.next().filter(|_| may_end.next().is_none())?;
     only.node.filter(|_| input.has_provider && too_many(input) > 0)
 }

@@ -274,6 +274,7 @@ fn give_up_seats(input: &PlanInput, chosen: &Chosen, decisions: &mut Vec<Decisio
                 None if input.state.keeps_data(node.id).is_some() => {}
                 // The node might be the only manager that some worker knows, so it must stay until it has told that worker who leads.
                 None if input.is_alive(node) && waits_for_a_worker(input) => {}
+                None if input.is_alive(node) && super::disks::delays_removal(input, node.id) => {}
                 None => decisions.push(Decision::Propose(Command::NodeRemove(node.id))),
             }
             continue;

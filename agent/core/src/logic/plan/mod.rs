@@ -9,6 +9,8 @@ mod backups;
 mod certificates;
 mod changes;
 mod copies;
+mod disk_calls;
+mod disks;
 mod dns;
 mod dns_records;
 mod images;
@@ -38,6 +40,7 @@ pub use address::provider_view;
 pub use backups::{notes as copies_notes, period_begin};
 pub use certificates::{CertificateStep, order_failed, renewal_ms};
 pub use changes::changes;
+pub use disks::DISK_SLOW_MS;
 pub use members::can_change_role;
 pub use observed::{CallKey, Found, Known, Observed};
 pub use reach::unreachable;
@@ -54,6 +57,7 @@ use super::{
 use crate::model::{
     certificate::CertificateAuthority,
     command::Command,
+    disk::{DiskCall, DiskOrder},
     ids::{MemberId, NodeId, Now, OperationId},
     node::{NodeRecord, NodeState},
     notice::Problem,
@@ -142,6 +146,10 @@ pub enum Call {
     },
     /// Deletes the repository with this number from its bucket.
     DeleteFromBucket(u64),
+    /// Asks the provider about a disk, or about all disks.
+    Disk(CallKey, DiskCall),
+    /// Tells a node to open or close a disk.
+    OrderDisk(NodeId, DiskOrder),
     Certificate(CertificateStep),
     /// Sets the DNS records of a public name to exactly these addresses.
     Dns {
@@ -164,6 +172,8 @@ impl Call {
             Call::Test { node } => CallKey::Test(*node),
             Call::DeleteVolume { number, .. } | Call::DeleteFromBucket(number) => CallKey::DeleteVolume(*number),
             Call::CopyVolume { volume, .. } => CallKey::CopyVolume(*volume),
+            Call::Disk(key, _) => *key,
+            Call::OrderDisk(_, order) => CallKey::Disk(order.number, order.turn),
             Call::Certificate(_) => CallKey::Certificate,
             Call::Dns { .. } => CallKey::Dns,
         }
@@ -189,6 +199,7 @@ pub fn decide(input: &PlanInput) -> Vec<Decision> {
         }
     }
     services::decide(input, &mut decisions);
+    disks::decide(input, &mut decisions);
     images::decide(input, &mut decisions);
     volumes::decide(input, &mut decisions);
     backups::decide(input, &mut decisions);
@@ -225,6 +236,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         problems.push(Problem::new("ca", format!("the CA is being replaced ({}): {who}", rotation.stage.as_str())));
     }
     services::problems(input, unplaced, &mut problems);
+    disks::problems(input, &mut problems);
     backups::problems(input, &mut problems);
     certificates::problems(input, &mut problems);
     dns::problems(input, &mut problems);

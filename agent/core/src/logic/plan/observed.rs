@@ -5,7 +5,7 @@
 
 use crate::{
     logic::{
-        plan::{attachment::Attachment, dns_records::DnsRecords, launches::Launches, reached::Reach, tries::Tries},
+        plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, reached::Reach, tries::Tries},
         state::State,
     },
     model::{
@@ -48,6 +48,9 @@ pub enum CallKey {
     DeleteVolume(u64),
     /// Keyed by the volume's number.
     CopyVolume(u64),
+    /// By the volume's number and the disk's turn.
+    Disk(u64, u64),
+    Disks,
     /// Only one step of a certificate order is under way at a time.
     Certificate,
     /// DNS records are set for only one name at a time.
@@ -71,6 +74,7 @@ pub struct Found {
     pub problem: String,
     /// In bytes.
     pub memory: Option<u64>,
+    pub zone: Option<String>,
     /// The provider does not list the instance. That does not prove that the instance has ended: providers sometimes omit machines
     /// temporarily, and with another account's credentials no machine is visible.
     pub unlisted: bool,
@@ -140,6 +144,7 @@ pub struct Observed {
     /// For each public name, the back-off before the next step of its certificate order.
     orders: BTreeMap<String, Tries>,
     pub dns: DnsRecords,
+    pub disks: DiskCalls,
     /// The newest kind of command that every node understands, and when this value last changed.
     kinds: Option<(u32, u64)>,
     next_call: u64,
@@ -338,6 +343,7 @@ impl Observed {
                 Some(seen) => {
                     (found.absent, found.unlisted) = (0, false);
                     found.memory = seen.memory.or(found.memory);
+                    found.zone.clone_from(&seen.zone);
                     found.id = Some(seen.id.clone());
                     found.address = seen.address.clone();
                     found.public_address = Some(seen.public_address.clone());
@@ -381,7 +387,8 @@ impl Observed {
         let strays = &self.strays;
         self.tries.retain(|key, tries| match key {
             _ if tries.not_before > now => true,
-            CallKey::Describe | CallKey::Attach | CallKey::Certificate | CallKey::Dns => true,
+            CallKey::Describe | CallKey::Attach | CallKey::Certificate | CallKey::Dns | CallKey::Disks => true,
+            CallKey::Disk(number, turn) => state.disk(*number).is_some_and(|disk| disk.turn == *turn),
             CallKey::AddMember(member) | CallKey::RemoveMember(member) => has_seat(member),
             CallKey::Test(node) => state.nodes.contains_key(node),
             CallKey::DeleteVolume(number) | CallKey::CopyVolume(number) => {

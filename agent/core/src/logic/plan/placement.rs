@@ -179,6 +179,12 @@ impl<'a> FreeCapacity<'a> {
         if fit.is_empty() {
             return Err("another task that uses its volume has not ended yet".into());
         }
+        let disks = spec.data().filter(|name| !self.volumes.contains_key(name) && self.state.declared_disk(name).is_some()).count();
+        let mut lack = String::new();
+        fit.retain(|s| disks == 0 || self.state.check_takes_disks(s.node.id, disks).map_err(|why| lack = why).is_ok());
+        if fit.is_empty() {
+            return Err(lack);
+        }
         fit.retain(|s| has_labels(s.node, spec));
         if fit.is_empty() {
             let labels: Vec<String> = spec.labels.iter().map(|(key, value)| format!("{key}={value}")).collect();
@@ -224,7 +230,10 @@ impl<'a> FreeCapacity<'a> {
         let best = fit.into_iter().min_by_key(|s| {
             let avoided = s.runs.keys().any(|(name, _)| spec.avoid.iter().any(|avoid| avoid == name));
             let same = s.runs.get(&(service, version)).copied().unwrap_or(0);
-            (avoided, same, s.tasks, Reverse(s.memory_free), s.node.id)
+            // For a new disk, prefer a zone with a second node to which the disk can move.
+            let is_near = |other: &NodeId| *other != s.node.id && self.state.disk_zone(*other) == self.state.disk_zone(s.node.id);
+            let is_alone = disks > 0 && !self.slots.keys().any(is_near);
+            (is_alone, avoided, same, s.tasks, Reverse(s.memory_free), s.node.id)
         });
         Ok(best.expect("the last filter left at least one node").node.id)
     }

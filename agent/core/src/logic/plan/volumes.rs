@@ -1,10 +1,7 @@
 //! Deletes the data of given-up volumes. A given-up volume was removed or replaced, and its data is kept until a retention time has passed.
 
 use super::{Call, Decision, PlanInput, observed::CallKey};
-use crate::model::{
-    command::Command,
-    volume::{GivenUpVolume, VolumeChange},
-};
+use crate::model::{command::Command, ids::NodeId, volume::VolumeChange};
 
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
     for volume in input.state.given_up_volumes() {
@@ -15,7 +12,8 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
                 decisions.push(Decision::Propose(Command::Volume(VolumeChange::Delete { number, early: false })));
             }
         } else if input.has_alive(node)
-            && !is_in_use(input, volume)
+            && input.state.disk(number).is_none()
+            && !is_in_use(input, &volume.name, node)
             && !input.observed.is_under_way(CallKey::CopyVolume(number))
             && input.observed.may_call(CallKey::DeleteVolume(number), input.now.mono)
         {
@@ -26,10 +24,10 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 
 /// Whether a task that may use the volume is still active. The deletion waits for such a task, because a task that is just starting would
 /// create the deleted folder again.
-fn is_in_use(input: &PlanInput, volume: &GivenUpVolume) -> bool {
-    let mut ending = input.state.tasks.values().filter(|task| task.node == volume.record.node && !task.wanted && !task.seen.state.ended());
+pub(super) fn is_in_use(input: &PlanInput, volume: &str, node: NodeId) -> bool {
+    let mut ending = input.state.tasks.values().filter(|task| task.node == node && !task.wanted && !task.seen.state.ended());
     ending.any(|task| {
         let spec = input.state.services.get(&task.service).and_then(|service| service.specs.get(&task.version));
-        spec.is_none_or(|spec| spec.data().any(|name| name == volume.name))
+        spec.is_none_or(|spec| spec.data().any(|name| name == volume))
     })
 }

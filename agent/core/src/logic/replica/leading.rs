@@ -273,6 +273,8 @@ impl Replica {
             }
             Call::CopyVolume { repository, volume } => return self.copy_volume(*repository, *volume).unwrap_or_default(),
             Call::DeleteFromBucket(repository) => return self.delete_from_bucket(*repository),
+            Call::OrderDisk(node, order) => return self.order_disk(*node, order.clone()),
+            Call::Disk(_, call) => ProviderCall::Disk(call.clone()),
             Call::Certificate(step) => return self.ask_authority(step),
             Call::Dns { name, addresses } => return self.set_dns(name.clone(), addresses.clone()),
             Call::Launch(operation) => match self.launch_request(*operation) {
@@ -320,6 +322,7 @@ impl Replica {
         leading.plan_soon = true;
         let observed = &mut leading.observed;
         match (key, outcome) {
+            (CallKey::Disk(..) | CallKey::Disks, outcome) | (_, outcome @ Provided::Disk(_)) => self.handle_disk_answer(key, outcome),
             (_, Provided::Launched { operation, id, address }) => {
                 observed.succeeded(key);
                 observed.launch_worked();

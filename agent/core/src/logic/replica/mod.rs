@@ -30,6 +30,7 @@ mod config;
 mod contact;
 mod copies;
 mod disk;
+mod disks;
 mod dns;
 mod doubled;
 mod hidden;

@@ -139,6 +139,7 @@ impl Replica {
             volumes: self.volumes(),
             given_up_volumes: self.state.given_up_volumes().cloned().collect(),
             volume_sizes: self.state.volume_sizes(),
+            disks: self.state.volumes.as_ref().map(|volumes| volumes.disks.clone()).unwrap_or_default(),
             task_users: self.with_plan_input(|input| input.observed.task_users().clone()).unwrap_or_default(),
             unreachable: self.with_plan_input(plan::unreachable).unwrap_or_default(),
             images: self.pushed_images(),

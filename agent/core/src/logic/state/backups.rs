@@ -74,7 +74,8 @@ impl State {
 
     /// The command that records a node's reported time zone. `None` if the state already has this zone or does not need it.
     pub fn zone_change(&self, node: NodeId, rule: &str) -> Option<Command> {
-        let is_news = self.zone_rule(node).unwrap_or_default() != rule && self.volumes_on(node).next().is_some() && is_rule(rule);
+        let has_volumes = || self.volumes().any(|(_, volume)| volume.node == node);
+        let is_news = self.zone_rule(node).unwrap_or_default() != rule && has_volumes() && is_rule(rule);
         (is_news && self.nodes.contains_key(&node)).then(|| Command::Volume(VolumeChange::Zone { node, rule: rule.to_owned() }))
     }
 

@@ -33,6 +33,8 @@ impl State {
             VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),
             VolumeChange::Zone { node, rule } => self.zone_set(node, rule),
             VolumeChange::Lost { name, node, silent_ms } => self.volume_lost(&name, node, silent_ms),
+            VolumeChange::Disk { number, turn, change } => self.change_disk(number, turn, change),
+            VolumeChange::Located { operation, zone } => self.machine_located(operation, &zone),
         };
         self.check_losses();
         self.check_move();
@@ -64,7 +66,7 @@ impl State {
         // In a restored cluster, a volume may still be on a node of the old cluster. Then there is no data to keep.
         if let Some(record) = volumes.by_name.remove(name)
             && !name.starts_with('/')
-            && self.nodes.contains_key(&record.node)
+            && (self.nodes.contains_key(&record.node) || volumes.disks.contains_key(&record.number))
         {
             let volume = GivenUpVolume::new(name.to_owned(), record, since_ms);
             volumes.given_up.insert(volume.record.number, volume);
@@ -93,6 +95,7 @@ impl State {
         }
         match self.nodes.get(&record.node) {
             Some(node) if !self.is_leaving(node) => {}
+            _ if self.disk(number).is_some() => {}
             _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
         }
         let present = self.volume(&name).map(|present| present.number);
@@ -135,6 +138,9 @@ impl State {
         if !self.nodes.get(&node).is_some_and(|node| self.takes_tasks(node)) {
             return Err(Outcome::refused("stale", format!("node {node} takes no tasks")));
         }
+        if self.declared_disk(&name).is_some() {
+            self.check_takes_disks(node, 1).map_err(|why| Outcome::refused("invalid", why))?;
+        }
         self.open_project(&project)?;
         let since_ms = self.stamp_ms;
         let volumes = self.volumes.get_or_insert_default();
@@ -142,9 +148,11 @@ impl State {
             return Err(Outcome::refused("limit", super::too_many_volumes()));
         }
         volumes.last += 1;
-        let record = VolumeRecord { node, made_ms: since_ms, number: volumes.last };
+        let number = volumes.last;
+        self.add_disk(&name, number, node);
+        let record = VolumeRecord { node, made_ms: since_ms, number };
         let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
-        Ok(volumes.given_up.entry(volumes.last).or_insert(volume))
+        Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }
 
     /// Marks a given-up volume for deletion. From now on the volume cannot be restored, and the leader tells the node to delete the data.
@@ -170,6 +178,7 @@ impl State {
         if volumes.given_up.get(&number).is_some_and(|volume| volume.is_over)
             && let Some(volume) = volumes.given_up.remove(&number)
         {
+            volumes.disks.remove(&number);
             self.end_copies_of(number);
             if volume.import.is_none() {
                 self.event("volume.deleted", &volume.name, "");
@@ -183,7 +192,11 @@ impl State {
         let Some(volumes) = &mut self.volumes else { return };
         volumes.repositories.retain(|_, repository| repository.node() != Some(node));
         volumes.zones.remove(&node);
-        let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., |_, volume| volume.record.node == node).collect();
+        let is_gone = |number: &u64, volume: &mut GivenUpVolume| volume.record.node == node && !volumes.disks.contains_key(number);
+        let gone: Vec<(u64, GivenUpVolume)> = volumes.given_up.extract_if(.., is_gone).collect();
+        // A disk outlives the node, so its record stays until the provider has deleted it. But no data can arrive any more.
+        let with_disks = volumes.given_up.values_mut().filter(|volume| volume.record.node == node);
+        with_disks.for_each(|volume| volume.is_over |= volume.import.is_some());
         // Keep the copies of these volumes on other nodes: those copies are now all that is left of the data.
         if !gone.is_empty() {
             let names: Vec<&str> = gone.iter().map(|(_, volume)| volume.name.as_str()).collect();

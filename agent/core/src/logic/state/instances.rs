@@ -79,6 +79,7 @@ impl State {
             problem: String::new(),
             since_ms: stamp,
             parameters,
+            site: None,
         };
         self.instances.insert(operation, record);
         Outcome::Done

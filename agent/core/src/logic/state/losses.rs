@@ -37,6 +37,9 @@ impl State {
             if name.starts_with('/') {
                 return Err(format!("its services write to {name}, a folder of the node"));
             }
+            if self.disk(volume.number).is_some() {
+                return Err(format!("{name} has a disk, which outlives its node"));
+            }
             let after_ms = self.backup_of(name).restore_after_ms;
             loss.after_ms = loss.after_ms.max(after_ms.ok_or_else(|| format!("its services also use {name}, which has no `on_loss`"))?);
             let elsewhere = self.repositories_of(volume.number).filter(|(_, copies)| copies.node() != Some(from));

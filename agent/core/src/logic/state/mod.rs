@@ -12,6 +12,7 @@ mod certificates;
 mod clients;
 mod copies;
 mod described;
+mod disks;
 mod events;
 mod given_up;
 mod images;
@@ -37,6 +38,7 @@ mod volumes;
 
 pub use apply::{BUSY, Outcome};
 pub use clients::Clients;
+pub use disks::DiskVolume;
 pub(super) use events::bounded;
 pub(super) use instances::HOUR_MS;
 pub use projects::ProjectRecord;
@@ -228,6 +230,7 @@ impl State {
                 problem: String::new(),
                 since_ms: stamp_ms,
                 parameters: BTreeMap::new(),
+                site: None,
             };
             state.instances.insert(operation, record);
             state.next_ordinal = 2;

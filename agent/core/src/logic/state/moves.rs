@@ -4,7 +4,7 @@
 //! entry switches the names from the old volumes to the new ones. Until that entry the old volumes are untouched, so a failed move needs no
 //! rollback.
 
-use super::{State, apply::Outcome, backups::reachable, events::bounded};
+use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
     copies::{Keeper, Move, MovePart, MoveStep, Repository},
     ids::NodeId,
@@ -23,16 +23,15 @@ impl State {
 
     /// If one of the spec's volumes is being moved, returns the reason why its tasks cannot start yet.
     pub fn waits_for_move(&self, spec: &ServiceSpec) -> Option<String> {
-        let moving = self.moving().filter(|moving| moving.step != MoveStep::Early)?;
-        spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"))
+        let Some(moving) = self.moving().filter(|moving| moving.step != MoveStep::Early) else { return self.waits_for_disk(spec) };
+        let moves = spec.data().find(|name| moving.has(name)).map(|name| format!("its volume {name} is moving to another node"));
+        moves.or_else(|| self.waits_for_disk(spec))
     }
 
     /// Returns this volume, and all other volumes on the same node that are tied to it because services use them together. The list is
     /// sorted by name.
     pub(super) fn used_with<'a>(&'a self, name: &'a str, node: NodeId) -> Vec<(&'a str, &'a VolumeRecord)> {
-        let specs = || self.services.values().map(|service| service.spec());
-        let names =
-            reachable([name], |one| specs().filter(|spec| spec.data().any(|used| used == one)).flat_map(ServiceSpec::data).collect());
+        let names = self.used_together(name);
         self.volumes().filter(|(name, volume)| names.contains(name) && volume.node == node).collect()
     }
 
@@ -40,6 +39,9 @@ impl State {
         let Some(from) = self.volume(name).map(|volume| volume.node) else {
             return Outcome::refused("not_found", format!("no volume `{}`", bounded(name, NAME_BYTES_MAX)));
         };
+        if self.used_together(name).iter().any(|other| self.disk_of(other).is_some()) {
+            return self.disk_move(name, to);
+        }
         match self.moving() {
             Some(moving) if moving.has(name) && to == moving.to => return Outcome::Done,
             Some(moving) if moving.has(name) && to == from => return self.end_move("the move was cancelled"),

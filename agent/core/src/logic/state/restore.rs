@@ -181,7 +181,8 @@ impl State {
     /// the data is restored, so they never start with an empty volume.
     fn restore_volumes(&mut self, from: ClusterId) {
         let Some(volumes) = &mut self.volumes else { return };
-        (volumes.given_up, volumes.zones, volumes.moving) = Default::default();
+        // The disks belong to the old cluster, which may still use them.
+        (volumes.given_up, volumes.zones, volumes.moving, volumes.disks) = Default::default();
         volumes.repositories.retain(|_, copies| outlives_cluster(copies));
         for copies in volumes.repositories.values_mut() {
             copies.origin.get_or_insert(from);

@@ -156,6 +156,7 @@ impl State {
         }
         self.check_after(project, &declaration.services)?;
         self.check_public(project, &declaration.services)?;
+        self.check_disks(project, declaration)?;
         let (mut count, mut bytes) = (self.keys_count(), self.kv_bytes);
         for (key, value) in &declaration.keys {
             if key.is_empty() || key.len() > KEY_BYTES_MAX || key.chars().any(char::is_control) {

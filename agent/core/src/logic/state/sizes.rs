@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 impl State {
     /// Returns the size limit in bytes of the volume with this full name, or `None` if it has no limit.
     pub fn size_of(&self, volume: &str) -> Option<u64> {
-        self.backups_of(volume)?.sizes.get(volume).copied()
+        self.backups_of(volume)?.sizes.get(volume).copied().filter(|_| self.disk_of(volume).is_none())
     }
 
     /// The size limits (`size_of`) of all volumes, including volumes that were removed but still have their data, and volumes that are

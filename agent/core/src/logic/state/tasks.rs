@@ -20,9 +20,12 @@ impl State {
             let (user, volumes, link_ports) = (self.user_of(&service), self.volume_numbers(&spec), self.link_ports(&spec));
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
-            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes }
+            let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
+            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes, disks }
         };
-        self.tasks.values().filter(|t| t.node == node).map(order).collect()
+        // A new task waits for its disks.
+        let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
+        self.tasks.values().filter(|t| t.node == node).map(order).filter(is_due).collect()
     }
 
     /// Whether a task drains before it stops, that is, finishes serving its visitors' requests. A task drains only if another task of the

@@ -70,6 +70,7 @@ impl State {
         services.values_mut().filter_map(|service| service.runs.as_mut()).for_each(|runs| by.correct_runs(runs));
         for volumes in volumes.iter_mut() {
             volumes.by_name.values_mut().for_each(|volume| by.correct(&mut volume.made_ms));
+            volumes.disks.values_mut().for_each(|disk| by.correct(&mut disk.since_ms));
             for GivenUpVolume { record, since_ms, .. } in volumes.given_up.values_mut() {
                 by.correct(&mut record.made_ms);
                 by.correct(since_ms);

@@ -8,6 +8,7 @@
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
     copies::{Move, Repository},
+    disk::DiskRecord,
     ids::NodeId,
     limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_MAX},
     service::{ServiceRecord, ServiceSpec},
@@ -42,6 +43,10 @@ pub struct Volumes {
     /// services.
     #[n(5)]
     pub moving: Option<Box<Move>>,
+    /// The disks of volumes, including given-up ones, by the volumes' numbers.
+    #[n(6)]
+    #[cbor(default)]
+    pub disks: BTreeMap<u64, DiskRecord>,
 }
 
 impl State {
@@ -53,9 +58,9 @@ impl State {
         self.volumes.iter().flat_map(|volumes| &volumes.by_name).map(|(name, volume)| (name.as_str(), volume))
     }
 
-    /// The volumes on this node.
+    /// The volumes that would be lost with this node. This excludes volumes with a disk.
     pub fn volumes_on(&self, node: NodeId) -> impl Iterator<Item = &str> {
-        self.volumes().filter(move |(_, volume)| volume.node == node).map(|(name, _)| name)
+        self.volumes().filter(move |(_, volume)| volume.node == node && self.disk(volume.number).is_none()).map(|(name, _)| name)
     }
 
     /// The services whose newest version uses the volume, or that still have tasks of an older version that uses it.
@@ -75,6 +80,7 @@ impl State {
     /// volume, an old volume that was replaced by a restored copy, or the newest copy of a volume that is on a lost node.
     pub fn keeps_data(&self, node: NodeId) -> Option<String> {
         let aside = self.given_up_volumes().filter(|old| old.record.node == node && old.stays && !old.is_over);
+        let aside = aside.filter(|old| self.disk(old.record.number).is_none());
         let aside = aside.map(|old| format!("{}.{} (may be newer than its copy)", old.name, old.record.number));
         let volumes: Vec<String> = self.volumes_on(node).map(|name| self.volume_text(name)).chain(aside).collect();
         let name = self.nodes.get(&node).map_or("the node", |node| node.name.as_str());
@@ -109,7 +115,7 @@ impl State {
     /// Creates the task's volumes on `node`, unless they already exist.
     ///
     /// # Errors
-    /// One of them is on another node, or there are too many.
+    /// One of them is on another node, there are too many, or the node cannot take their disks.
     pub(super) fn place_volumes(&mut self, spec: &ServiceSpec, node: NodeId) -> Result<(), Outcome> {
         if let Some(name) = spec.data().find(|name| self.volume(name).is_some_and(|volume| volume.node != node)) {
             return Err(Outcome::refused("stale", format!("volume {name} is on another node")));
@@ -120,6 +126,10 @@ impl State {
         let new: BTreeSet<&str> = spec.data().filter(|name| self.volume(name).is_none()).collect();
         if new.is_empty() {
             return Ok(());
+        }
+        let disks = new.iter().filter(|name| self.declared_disk(name).is_some()).count();
+        if disks > 0 {
+            self.check_takes_disks(node, disks).map_err(|why| Outcome::refused("stale", why))?;
         }
         let made_ms = self.stamp_ms;
         let volumes = self.volumes.get_or_insert_default();
@@ -132,6 +142,7 @@ impl State {
         }
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         for name in new {
+            self.add_disk(name, self.volume(name).map_or(0, |volume| volume.number), node);
             self.event("volume.created", name, &format!("on {on}"));
         }
         Ok(())

@@ -43,6 +43,11 @@ pub fn is_launch(what: &str) -> bool {
     what == LAUNCH
 }
 
+/// Whether this is the error of a call in `disks.rs`.
+pub fn is_about_disks(what: &str) -> bool {
+    what.ends_with(" a disk") || what.ends_with(" disks")
+}
+
 /// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this error.
 pub fn remedy(error: &Error) -> Option<String> {
     use ErrorCode::{

@@ -1,7 +1,10 @@
 //! Builds the RunInstances request from the launch parameters.
 
 use super::{super::ProviderError, parameter, tags};
-use crate::model::{ids::OperationId, instance::parameter::SPOT};
+use crate::model::{
+    ids::OperationId,
+    instance::parameter::{SPOT, ZONE},
+};
 use sigv4_ec2::{Market, RootDisk, RunInstances};
 use std::collections::BTreeMap;
 
@@ -31,6 +34,7 @@ pub fn request(
     request.key_name = value_of(parameter::KEY_NAME);
     request.security_groups = value_of(parameter::GROUP).into_iter().collect();
     request.subnet = value_of(parameter::SUBNET);
+    request.zone = value_of(ZONE);
     request.instance_profile = value_of(parameter::INSTANCE_PROFILE);
     request.tags = tags::of_instance(operation, ordinal, cluster_name);
     request.user_data = user_data.into_bytes();

@@ -6,17 +6,19 @@
 //! namespace, and never touch anything without such tags. Credentials never come from the configuration. We look for them in the same
 //! places as Amazon's own tools.
 
+mod disks;
 mod error;
 mod launch;
 pub mod site;
 pub mod tags;
 mod user_data;
 
-pub use error::{is_launch, remedy};
+pub use error::{is_about_disks, is_denied, is_launch, remedy};
 pub use user_data::{section, user_data};
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};
 use crate::model::{
+    disk::{DiskAnswer, DiskCall},
     ids::{ClusterId, OperationId},
     instance::{Attached, InstanceSeen, InstanceState},
     node::PORT,
@@ -234,6 +236,7 @@ impl Provider for AwsProvider {
                     public_address: address(instance.public_address),
                     state: state(&instance.state),
                     memory: self.memory_of(&instance.instance_type),
+                    zone: instance.zone,
                     id: instance.id,
                 };
                 (ordinal, seen)
@@ -284,6 +287,10 @@ impl Provider for AwsProvider {
         let id = ids.first().ok_or_else(|| ProviderError::Answer { what: "no instance can take the public address".into() })?;
         self.client.associate_address(allocation, id).map_err(|e| aws_error("move the public address", e))?;
         Ok(Attached { id: id.clone(), address })
+    }
+
+    fn disk(&self, call: &DiskCall) -> Result<DiskAnswer, ProviderError> {
+        self.carry_out_for_disk(call)
     }
 
     fn drift(&self, parameters: &BTreeMap<String, String>) -> Result<Vec<Drift>, ProviderError> {

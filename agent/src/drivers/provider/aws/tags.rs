@@ -8,6 +8,8 @@ pub const CLUSTER: &str = "disco:cluster-id";
 /// The operation that launched the instance.
 pub const OPERATION: &str = "disco:operation";
 pub const ORDINAL: &str = "disco:ordinal";
+/// The number of the volume that a disk belongs to. The root disks of machines do not have this tag.
+pub const VOLUME: &str = "disco:volume";
 /// The name that Amazon's console shows.
 pub const NAME: &str = "Name";
 

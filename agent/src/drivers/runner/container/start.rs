@@ -100,6 +100,10 @@ impl Building {
         let Some(errand) = self.errand.take() else { return Ok(()) };
         let folder = self.means.tasks.folder(self.task.number());
         for (name, number, path) in std::mem::take(&mut self.volumes) {
+            if self.task.order.disks.contains(&number) {
+                helpers::unblock(move || storage::disk::check(&path)).await.map_err(cannot(format!("use the volume {name}")))?;
+                continue;
+            }
             let size = self.task.order.sizes.get(&number).copied();
             let what = match size {
                 Some(bytes) => format!("give the volume {name} a size of {}", units::size(bytes)),

@@ -81,7 +81,7 @@ pub fn names_of(name: &str, number: Option<u64>) -> Result<(String, String), Str
 pub fn open(volumes: &str, project: &str, name: &str) -> Result<(OwnedFd, Option<Unfilled>), String> {
     let around = format!("{volumes}/{project}");
     let path = Path::new(&around).join(name);
-    let opened = match path.is_file() {
+    let opened = match sized::needs_mount(&path) {
         true => sized::attach(&path).and_then(|mounted| open_in(&mounted.to_string_lossy(), sized::DATA)),
         false => DirBuilder::new().recursive(true).mode(0o700).create(&around).and_then(|()| open_in(&around, name)),
     };

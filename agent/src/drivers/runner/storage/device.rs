@@ -88,7 +88,7 @@ fn mount_at(folder: &Path, device: &Path, note: &Path) -> io::Result<()> {
         Err(error) if error.kind() == ErrorKind::NotFound => None,
         noted => Some(noted?),
     };
-    let found = uuid_of(&File::open(device)?)?;
+    let found = uuid_of(&File::open(device)?, LABEL)?;
     if noted.is_some() && noted != found {
         return refuse(&format!("it is not the device that has this node's volumes; if that one is lost, delete {}", note.display()));
     }
@@ -121,18 +121,18 @@ fn has_volumes(folder: &Path) -> io::Result<bool> {
     Ok(false)
 }
 
-/// The UUID of the device's file system, if it is an ext4 file system with the label [`LABEL`]. The offsets are from "Super Block" in the
+/// The UUID of the device's file system, if it is an ext4 file system with this label. The offsets are from "Super Block" in the
 /// kernel's ext4 documentation.
-fn uuid_of(device: &File) -> io::Result<Option<String>> {
+pub(super) fn uuid_of(device: &File, label: &str) -> io::Result<Option<String>> {
     let mut block = [0; 1024];
     device.read_exact_at(&mut block, 1024)?;
-    let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(LABEL.as_bytes()) && block[0x78 + LABEL.len()] == 0;
+    let is_ours = block[0x38..0x3a] == [0x53, 0xef] && block[0x78..].starts_with(label.as_bytes()) && block[0x78 + label.len()] == 0;
     let part = |(from, to): (usize, usize)| block[0x68..][from..to].iter().map(|byte| format!("{byte:02x}")).collect::<String>();
     Ok(is_ours.then(|| [(0, 4), (4, 6), (6, 8), (8, 10), (10, 16)].map(part).join("-")))
 }
 
 /// Fails if the device or one of its partitions is in use (open(2), O_EXCL).
-fn open_unused(device: &Path) -> io::Result<File> {
+pub(super) fn open_unused(device: &Path) -> io::Result<File> {
     File::options().read(true).custom_flags(libc::O_EXCL).open(device)
 }
 
@@ -146,7 +146,7 @@ fn format(device: &Path) -> io::Result<String> {
     // Other tasks are waiting, so save time by not discarding blocks and not clearing the journal. Neither step is needed on a device that
     // holds only zeros.
     tool::run(tool::command(&format!("mkfs.ext4 -q -m 0 -L {LABEL} -E nodiscard,lazy_journal_init=1 {INPUT}")), &file, 0)?;
-    uuid_of(&file)?.ok_or_else(|| io::Error::other("`mkfs.ext4` did not create a file system"))
+    uuid_of(&file, LABEL)?.ok_or_else(|| io::Error::other("`mkfs.ext4` did not create a file system"))
 }
 
 /// Whether the device looks blank: its beginning, its end, and evenly spaced samples in between contain only zeros.

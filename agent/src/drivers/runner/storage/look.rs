@@ -22,7 +22,7 @@ pub fn look(path: &Path) -> io::Result<VolumeData> {
 
 /// `until`: when to stop counting; `None`: count all files.
 pub(super) fn count(path: &Path, until: Option<Instant>) -> io::Result<VolumeData> {
-    let mounted = path.is_file().then(|| sized::mount(path)).transpose()?;
+    let mounted = sized::needs_mount(path).then(|| sized::mount(path)).transpose()?;
     let top = mounted.as_ref().map_or_else(|| path.to_owned(), sized::Mounted::data);
     let mut data = VolumeData { path: path.to_string_lossy().into_owned(), exists: top.exists(), ..VolumeData::default() };
     let mut folders = vec![top];

@@ -2,8 +2,11 @@
 //!
 //! Both forms use the same path, which has two advantages. A single rename switches a volume from one form to the other. And code that
 //! expects a folder fails when it finds the file, instead of treating the volume as empty.
+//!
+//! A volume with a `disk` is on a device of its own, and its path is a symbolic link (see `disk.rs`).
 
 pub mod device;
+pub mod disk;
 mod look;
 mod paths;
 mod resize;

@@ -2,7 +2,7 @@
 
 use crate::drivers::runner::layers;
 use std::{
-    fs,
+    fs::{self, File, TryLockError},
     io::{self, ErrorKind},
     path::{Path, PathBuf},
 };
@@ -23,6 +23,16 @@ pub(super) const MOUNT: &str = "mount";
 /// Returns the path of the volume's auxiliary file with this extension. The name begins with a dot, so it cannot be the name of a volume.
 pub fn beside(path: &Path, extension: &str) -> PathBuf {
     path.with_file_name(format!(".{}.{extension}", path.file_name().unwrap_or_default().to_string_lossy()))
+}
+
+/// Opens a lock file and tries to lock it. The returned flag says whether this process got the lock.
+pub(super) fn try_lock(path: &Path) -> io::Result<(File, bool)> {
+    let file = File::options().create(true).truncate(false).write(true).open(path)?;
+    match file.try_lock() {
+        Ok(()) => Ok((file, true)),
+        Err(TryLockError::WouldBlock) => Ok((file, false)),
+        Err(TryLockError::Error(error)) => Err(error),
+    }
 }
 
 /// Deletes a volume and its auxiliary files.

@@ -6,7 +6,7 @@
 
 use super::{
     look::count,
-    paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove},
+    paths::{COPY_LOCK, GROWS, SIZE_LOCK, SPARE, beside, remove, try_lock},
     sized,
     tool::{self, INPUT},
 };
@@ -16,7 +16,7 @@ use crate::{
 };
 use rustix::fs::{CWD, RenameFlags, renameat_with, syncfs};
 use std::{
-    fs::{self, DirBuilder, File, TryLockError},
+    fs::{self, DirBuilder, File},
     io::{self, ErrorKind},
     os::unix::fs::DirBuilderExt,
     path::{Path, PathBuf},
@@ -122,16 +122,6 @@ fn attempt(runner: &Path, path: &Path, number: u64, size: Option<u64>) -> io::Re
         }
     }
     Ok(Attempt::Done)
-}
-
-/// Opens a lock file and tries to lock it. The returned flag says whether this process got the lock.
-fn try_lock(path: &Path) -> io::Result<(File, bool)> {
-    let file = File::options().create(true).truncate(false).write(true).open(path)?;
-    match file.try_lock() {
-        Ok(()) => Ok((file, true)),
-        Err(TryLockError::WouldBlock) => Ok((file, false)),
-        Err(TryLockError::Error(error)) => Err(error),
-    }
 }
 
 fn check(file: &File, path: &Path, flags: &str) -> io::Result<()> {

@@ -8,6 +8,7 @@
 //! kernel keeps that lock as long as the file is attached. Programs that work on the file itself hold the same lock.
 
 use super::{
+    disk::Note,
     paths::{GROWS, MOUNT, SPARE, beside, remove},
     tool::{self, INPUT},
 };
@@ -121,13 +122,19 @@ fn device_for(path: &Path) -> io::Result<File> {
     Err(io::Error::new(ErrorKind::ResourceBusy, "its file system is being checked or enlarged: try again later"))
 }
 
+/// Whether the volume has a file system of its own, which a process must mount: it has a size or a disk.
+pub fn needs_mount(path: &Path) -> bool {
+    path.is_file() || path.is_symlink()
+}
+
 /// Mounts the volume for this process.
 ///
 /// # Errors
-/// This process is not root, the node has no loop devices, or the file system is damaged.
+/// This process is not root, the node has no loop devices or lacks the volume's disk, or the file system is damaged.
 pub fn mount(path: &Path) -> io::Result<Mounted> {
     need_root()?;
-    let device = device_for(path)?;
+    let disk = path.is_symlink().then(|| Note::of_open(path)).transpose()?;
+    let device = disk.as_ref().map_or_else(|| device_for(path), |note| File::open(note.device()?))?;
     if beside(path, GROWS).exists() {
         return Err(io::Error::new(
             ErrorKind::ResourceBusy,
@@ -142,6 +149,10 @@ pub fn mount(path: &Path) -> io::Result<Mounted> {
     fsconfig_set_string(&context, "errors", "remount-ro")?;
     fsconfig_create(&context).map_err(|error| io::Error::other(format!("cannot mount {}: {error}", path.display())))?;
     let mounted = Mounted(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, MountAttrFlags::MOUNT_ATTR_NODEV)?);
+    // The node may have closed the disk since we first read the note, and the provider may then detach it.
+    if disk.is_some() && disk != Some(Note::of_open(path)?) {
+        return Err(io::Error::other("its disk was closed on this node in the meantime"));
+    }
     // A damaged volume must not be mistaken for one that was never filled: a task would start without its data, and a resize would delete
     // the volume's file.
     if !mounted.data().try_exists()? && fs::read_dir(mounted.data().with_file_name("lost+found"))?.next().is_some() {
@@ -171,7 +182,7 @@ pub fn enter(path: &Path, size: Option<u64>) -> io::Result<PathBuf> {
     if let Some(bytes) = size.filter(|_| !path.exists()) {
         create(path, bytes)?;
     }
-    if !path.is_file() {
+    if !needs_mount(path) {
         return Ok(path.to_owned());
     }
     need_root()?;

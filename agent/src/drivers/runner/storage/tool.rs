@@ -1,4 +1,4 @@
-//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, and `cp`.
+//! Runs the file system tools that are installed on the node: the programs of e2fsprogs, `blkid` and `cp`.
 
 use std::{
     fs::File,
@@ -25,19 +25,29 @@ pub fn command(line: &str) -> Command {
 ///
 /// # Errors
 /// The program is missing, or its exit code is greater than the argument `fine`. The message is meant for the user.
-pub fn run(mut command: Command, input: &File, fine: i32) -> io::Result<()> {
+pub fn run(command: Command, input: &File, fine: i32) -> io::Result<()> {
+    code(command, input, fine).map(drop)
+}
+
+/// Like [`run`], but returns the exit code.
+///
+/// # Errors
+/// As [`run`].
+pub fn code(mut command: Command, input: &File, fine: i32) -> io::Result<i32> {
     let name = command.get_program().display().to_string();
     let started = command.stdin(input.try_clone()?).stdout(Stdio::null()).stderr(Stdio::piped()).spawn();
     let mut child = started.map_err(|error| match error.kind() {
-        ErrorKind::NotFound => io::Error::other(format!("this node lacks `{name}`: install the packages e2fsprogs and coreutils")),
+        ErrorKind::NotFound => {
+            io::Error::other(format!("this node lacks `{name}`: install the packages e2fsprogs, util-linux and coreutils"))
+        }
         _ => io::Error::other(format!("cannot run `{name}`: {error}")),
     })?;
     let (mut errors, mut said) = (child.stderr.take().expect("the stream is a pipe"), Vec::new());
     let read = (&mut errors).take(SAID_BYTES_MAX).read_to_end(&mut said).and_then(|_| io::copy(&mut errors, &mut io::sink()));
     let status = child.wait()?;
     read?;
-    if status.code().is_some_and(|code| code <= fine) {
-        return Ok(());
+    if let Some(code) = status.code().filter(|code| *code <= fine) {
+        return Ok(code);
     }
     let said = String::from_utf8_lossy(&said).split_whitespace().collect::<Vec<_>>().join(" ");
     Err(io::Error::other(format!("`{name}` has failed ({status}): {said}")))

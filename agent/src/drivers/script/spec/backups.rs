@@ -28,9 +28,10 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
             return Err(format!("`{}` is not a valid name for a volume", cut(name)));
         }
         let named = |why| format!("volume `{name}`: {why}");
-        let fields = Fields::of(options, "", &["backup", "size", "on_loss"], &["disk"]).map_err(named)?;
+        let fields = Fields::of(options, "", &["backup", "size", "disk", "on_loss"], &[]).map_err(named)?;
         backups.volumes.insert(name.clone(), volume(&fields).map_err(named)?);
         backups.sizes.extend(fields.read("size", size).map_err(named)?.map(|bytes| (name.clone(), bytes)));
+        backups.disks.extend(fields.read("disk", disk).map_err(named)?.map(|gib| (name.clone(), gib)));
     }
     backups.volumes.retain(|_, backup| *backup != NIGHTLY);
     backups.check()?;
@@ -39,6 +40,12 @@ pub fn read(declared: &Value) -> Result<Option<Box<Backups>>, String> {
 
 fn volume(fields: &Fields) -> Result<Backup, String> {
     Ok(Backup { restore_after_ms: fields.read("on_loss", on_loss)?.flatten(), ..backup(fields)? })
+}
+
+/// Reads the option `disk`. Returns the size in GiB.
+fn disk(at: &str, value: &Value) -> Result<u32, String> {
+    let gib = Some(size(at, value)?).filter(|bytes| bytes.is_multiple_of(1 << 30)).and_then(|bytes| u32::try_from(bytes >> 30).ok());
+    gib.ok_or_else(|| "`disk` must be a whole number of GiB, like \"10GiB\"".into())
 }
 
 /// Reads the option `on_loss`. Returns the delay in milliseconds before a lost volume is restored, or `None` for the value "wait".
@@ -106,7 +113,10 @@ mod tests {
         let volume = |options| json!({ "volumes": { "data": options } });
         let backups = |options| json!({ "backups": options });
         for (declared, expected) in [
-            (volume(json!({ "disk": "1GiB" })), "volume `data`: `disk` is not available yet"),
+            (volume(json!({ "disk": "1.5GiB" })), "volume `data`: `disk` must be a whole number of GiB"),
+            (volume(json!({ "disk": "17TiB" })), "`disk` must be from \"1GiB\" to"),
+            (volume(json!({ "disk": "1GiB", "size": "1GiB" })), "leave out `size`"),
+            (volume(json!({ "disk": "1GiB", "on_loss": { "restore": "1h" } })), "leave out `on_loss`"),
             (volume(json!({ "size": "1MiB" })), "`size` must be between 16 MiB and"),
             (volume(json!({ "size": "large" })), "volume `data`: `size` must be a size like"),
             (volume(json!({ "on_loss": { "restore": "5s" } })), "`on_loss.restore` must be at least 20 s"),

@@ -92,6 +92,7 @@ impl Replica {
                 let mut declared = declared.with_full_names(&question.project);
                 let checked = self.state.check_after(&question.project, &declared.services);
                 let checked = checked.and_then(|()| self.state.check_public(&question.project, &declared.services));
+                let checked = checked.and_then(|()| self.state.check_disks(&question.project, &declared));
                 let error = checked.err().unwrap_or_default();
                 self.state.keep_contents(&mut declared);
                 let changes = plan::changes(&self.state, &question.project, &declared);

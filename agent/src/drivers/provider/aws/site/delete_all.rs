@@ -45,7 +45,37 @@ impl AwsProvider {
         if self.remove_own_profile(names_role)? {
             tell(format!("deleted role {}", self.name()));
         }
-        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
+        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated) && self.delete_disks(tell)?)
+    }
+
+    /// Deletes the disks of volumes, after the machines have ended. Returns false if EC2 has not freed all of them yet.
+    fn delete_disks(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+        let disks = match self.all_disks() {
+            // The policy of earlier releases does not allow this call, and most clusters have no disks.
+            Err(error) if error::is_denied(&error) => {
+                let (tag, cluster) = (tags::CLUSTER, self.cluster);
+                tell(format!(
+                    "your policy lacks ec2:DescribeVolumes: if you used `disk`, delete the EBS volumes with the tag {tag}={cluster}"
+                ));
+                return Ok(true);
+            }
+            disks => disks?,
+        };
+        let mut all_gone = true;
+        for disk in disks {
+            match &disk.attachment {
+                None => {
+                    self.client.delete_volume(&disk.id).map_err(|e| aws_error(format!("delete disk {}", disk.id), e))?;
+                    tell(format!("deleted disk {}", disk.id));
+                }
+                Some(at) if matches!(self.instance_of_cluster(&at.instance), Err(ProviderError::Unknown { .. })) => {
+                    let what = format!("disk {} is attached to {}, which is not part of the cluster: detach it", disk.id, at.instance);
+                    return Err(ProviderError::Answer { what });
+                }
+                Some(_) => all_gone = false,
+            }
+        }
+        Ok(all_gone)
     }
 
     /// Removes the role and the instance profile that we created. Even if the user has configured another role, we may have created ours
