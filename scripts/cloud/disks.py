@@ -15,6 +15,8 @@ import xml.etree.ElementTree as ET
 import policies
 
 ACTIONS = ("CreateVolume", "AttachVolume", "DetachVolume", "DeleteVolume", "DescribeVolumes")
+# On Debian, the PATH of an ordinary user lacks the folders with the administrator's programs.
+LOSETUP = shutil.which("losetup") or shutil.which("losetup", path="/usr/sbin:/sbin") or "losetup"
 
 
 class Refused(Exception):
@@ -138,10 +140,10 @@ class Disks:
         if not content.exists():
             content.write_bytes(os.urandom(1 << 20))
             os.truncate(content, gib << 30)
-        path = subprocess.run(["losetup", "--find", "--show", content], check=True, capture_output=True, text=True).stdout.strip()
+        path = subprocess.run([LOSETUP, "--find", "--show", content], check=True, capture_output=True, text=True).stdout.strip()
         attachment.loop = open(path, "rb")
         # The device is open, so the kernel frees it only when this process closes it or ends.
-        subprocess.run(["losetup", "--detach", path], check=True)
+        subprocess.run([LOSETUP, "--detach", path], check=True)
         attachment.entry = self.proxy.machines.folder / attachment.instance / "block" / os.path.basename(path)
         (attachment.entry / "device").mkdir(parents=True)
         (attachment.entry / "device/serial").write_text(id.replace("-", "") + "\n")

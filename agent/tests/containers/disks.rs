@@ -35,7 +35,13 @@ fn a_disk_is_formatted_once_and_closed_only_when_nothing_has_it_mounted() {
     refused(disk::check(&path), "not on this node");
     plug_in(&other, "vol0b");
     refused(order("vol-0a", 1, true, true), "no NVMe device");
-    assert!(Command::new("mkfs.ext4").args(["-q", &other]).status().is_ok_and(|status| status.success()));
+    assert!(
+        Command::new("mkfs.ext4")
+            .args(["-q", &other])
+            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
+            .status()
+            .is_ok_and(|status| status.success())
+    );
     refused(order("vol-0b", 1, true, true), "not blank");
 
     // A new encrypted disk returns random bytes, so fill this one with something other than zeros.
