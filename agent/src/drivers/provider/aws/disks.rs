@@ -3,12 +3,19 @@
 //! Each call first asks EC2 where the disk is, and then makes at most one change. No call waits for EC2 to complete the change: the leader
 //! repeats the call until the answer says that the step is done.
 
-use super::{AwsProvider, error::aws_error, tags};
+use super::{
+    AwsProvider,
+    error::{ATTACH_DISK, CREATE_DISK, DELETE_DISK, DETACH_DISK, LIST_DISKS, aws_error},
+    tags,
+};
 use crate::{
     drivers::provider::ProviderError,
     model::disk::{Attachment, DiskAnswer, DiskCall, DiskChange},
 };
 use sigv4_ec2::{Filter, InstanceState, Volume};
+
+/// The state of a disk whose hardware has failed. EC2 never repairs it (EBS User Guide, "Amazon EBS volume states").
+const FAILED: &str = "error";
 
 impl AwsProvider {
     pub(super) fn carry_out_for_disk(&self, call: &DiskCall) -> Result<DiskAnswer, ProviderError> {
@@ -31,7 +38,7 @@ impl AwsProvider {
 
     /// The cluster's disks that match the filter and are not being deleted.
     fn disks(&self, filter: Filter) -> Result<Vec<Volume>, ProviderError> {
-        let found = self.client.describe_volumes(&[self.cluster_filter(), filter]).map_err(|e| aws_error("look for disks", e))?;
+        let found = self.client.describe_volumes(&[self.cluster_filter(), filter]).map_err(|e| aws_error(LIST_DISKS, e))?;
         Ok(found.into_iter().filter(|disk| !["deleting", "deleted"].contains(&disk.state.as_str())).collect())
     }
 
@@ -43,7 +50,7 @@ impl AwsProvider {
                 let mut tags = tags::of_cluster(self.cluster, &format!("{} {name}", self.cluster_name));
                 tags.insert(tags::VOLUME.into(), number.to_string());
                 let token = format!("{}-disk-{number}", self.cluster);
-                self.client.create_volume(zone, gib, &token, &tags).map_err(|e| aws_error("create a disk", e))?
+                self.client.create_volume(zone, gib, &token, &tags).map_err(|e| aws_error(CREATE_DISK, e))?
             }
         };
         Ok(DiskAnswer::Changed(DiskChange::Created(disk.id)))
@@ -55,12 +62,13 @@ impl AwsProvider {
         };
         Ok(match (place_of(&disk), state_of(&disk)) {
             (Some(place), _) if place != *at => DiskAnswer::Changed(DiskChange::Found(place)),
+            (_, state) if disk.state == FAILED => waits(&disk, state),
             (Some(_), "attached") => DiskAnswer::Changed(DiskChange::Attached),
             (None, "available") => {
-                self.client.attach_volume(id, &at.machine, &at.device).map_err(|e| aws_error("attach a disk", e))?;
-                waits(id, "attaching")
+                self.client.attach_volume(id, &at.machine, &at.device).map_err(|e| aws_error(ATTACH_DISK, e))?;
+                waits(&disk, "attaching")
             }
-            (_, state) => waits(id, state),
+            (_, state) => waits(&disk, state),
         })
     }
 
@@ -73,14 +81,14 @@ impl AwsProvider {
             return Ok(DiskAnswer::Changed(DiskChange::Found(place)));
         }
         if state_of(&disk) == "detaching" {
-            return Ok(waits(id, "detaching"));
+            return Ok(waits(&disk, "detaching"));
         }
         // A machine that is still stopping or shutting down may write.
         if !is_closed && !matches!(self.instance_of_cluster(&at.machine)?.state, InstanceState::Stopped | InstanceState::Terminated) {
             return Ok(DiskAnswer::Waits(format!("EC2 does not report {} as stopped or terminated", at.machine)));
         }
-        self.client.detach_volume(id, &at.machine, &at.device).map_err(|e| aws_error("detach a disk", e))?;
-        Ok(waits(id, if state_of(&disk) == "busy" { "busy" } else { "detaching" }))
+        self.client.detach_volume(id, &at.machine, &at.device).map_err(|e| aws_error(DETACH_DISK, e))?;
+        Ok(waits(&disk, if state_of(&disk) == "busy" { "busy" } else { "detaching" }))
     }
 
     fn delete_disk(&self, number: u64) -> Result<DiskAnswer, ProviderError> {
@@ -88,7 +96,7 @@ impl AwsProvider {
             if let Some(place) = place_of(&disk) {
                 return Ok(DiskAnswer::Changed(DiskChange::Found(place)));
             }
-            self.client.delete_volume(&disk.id).map_err(|e| aws_error("delete a disk", e))?;
+            self.client.delete_volume(&disk.id).map_err(|e| aws_error(DELETE_DISK, e))?;
         }
         Ok(DiskAnswer::Deleted)
     }
@@ -103,6 +111,7 @@ fn state_of(disk: &Volume) -> &str {
     disk.attachment.as_ref().map_or(&disk.state, |attachment| &attachment.state)
 }
 
-fn waits(id: &str, state: &str) -> DiskAnswer {
-    DiskAnswer::Waits(format!("EC2 reports {id} as {state}"))
+fn waits(disk: &Volume, state: &str) -> DiskAnswer {
+    let state = if disk.state == FAILED { "error, so its data is lost: `disco volume restore` puts a copy on a new disk" } else { state };
+    DiskAnswer::Waits(format!("EC2 reports {} as {state}", disk.id))
 }

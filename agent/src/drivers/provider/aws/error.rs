@@ -4,6 +4,11 @@ use super::{super::ProviderError, AwsConfig};
 use sigv4_ec2::{Client, Error, ErrorCode};
 
 const LAUNCH: &str = "launch an instance";
+pub const LIST_DISKS: &str = "look for disks";
+pub const CREATE_DISK: &str = "create a disk";
+pub const ATTACH_DISK: &str = "attach a disk";
+pub const DETACH_DISK: &str = "detach a disk";
+pub const DELETE_DISK: &str = "delete a disk";
 
 /// For `map_err`: `what` is the operation that failed.
 pub fn aws_error(what: impl Into<String>, source: Error) -> ProviderError {
@@ -45,7 +50,7 @@ pub fn is_launch(what: &str) -> bool {
 
 /// Whether this is the error of a call in `disks.rs`.
 pub fn is_about_disks(what: &str) -> bool {
-    what.ends_with(" a disk") || what.ends_with(" disks")
+    [LIST_DISKS, CREATE_DISK, ATTACH_DISK, DETACH_DISK, DELETE_DISK].contains(&what)
 }
 
 /// Why a launch was refused, and what the user can do about it. `None`: no advice is known for this error.
