@@ -90,7 +90,7 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let is_lost =
         |id: &str| id != node.id && !status.nodes.iter().any(|other| other.id == id && (is_there(other) || other.cannot_be_called));
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
-    if let Some(volume) = status.volumes.iter().filter(|volume| volume.disk.is_none()).find(needs_node) {
+    if let Some(volume) = status.volumes.iter().find(needs_node) {
         let because = format!("it has the newest copy of volume {}, whose node is lost", volume.name);
         let hint = format!("`disco volume restore {0}` restores that copy, and `disco volume rm {0}` gives up the volume", volume.name);
         return Err(Failure::negative(what).because(because).hint(hint));

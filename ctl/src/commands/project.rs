@@ -2,7 +2,7 @@
 
 use super::session::ClusterSession;
 use crate::args::table::ProjectCommand;
-use crate::render::{json, projects as screen};
+use crate::render::{json, projects as screen, volumes};
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::prompt::ask;
 use crate::terminal::text::plain;
@@ -39,6 +39,10 @@ async fn remove(mut session: ClusterSession, name: &str, yes: bool) -> Result<Ex
         });
     };
     if !project.is_first() {
+        for volume in status.volumes.iter().filter(|volume| volume.disk.is_some() && project.owns(&volume.name)) {
+            let (name, disk) = (&volume.name, volumes::place_of(volume, &status));
+            session.out.say(format!("volume {name} stays on {disk}, which costs money; `disco volume rm {name}` gives it up"));
+        }
         let question = format!("Remove project `{project}` ({})?", screen::contents(&status, &project));
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was removed"));
