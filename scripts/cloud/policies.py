@@ -40,6 +40,8 @@ def resources(form, region):
 def holds(operator, key, wanted, context):
     given = context.get(key)
     wanted = wanted if isinstance(wanted, list) else [wanted]
+    if operator.endswith("IfExists"):
+        return given is None or holds(operator.removesuffix("IfExists"), key, wanted, context)
     match operator:
         case "StringEquals":
             return given in wanted
@@ -72,7 +74,9 @@ def refused_for_volume(documents, form, region, existing):
     statements = [statement for document in documents for statement in document["Statement"]]
     needed = [(form["Action"], kind, context) for kind, context in existing]
     if form["Action"] == "CreateVolume":
-        new = {"ec2:VolumeType": form.get("VolumeType"), "ec2:ParentSnapshot": form.get("SnapshotId"), **tags(form, "volume")}
+        keys = {"VolumeType": "VolumeType", "ParentSnapshot": "SnapshotId", "VolumeSize": "Size", "VolumeIops": "Iops",
+                "VolumeThroughput": "Throughput"}
+        new = {"ec2:" + key: form.get(parameter) for key, parameter in keys.items()} | tags(form, "volume")
         needed = [("CreateVolume", "volume", new), ("CreateTags", "volume", {"ec2:CreateAction": "CreateVolume"})]
     for action, kind, context in needed:
         arn = f"arn:aws:ec2:{region}:{ACCOUNT}:{kind}/*"

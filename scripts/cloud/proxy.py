@@ -258,6 +258,8 @@ class Proxy:
         and does not know that EC2 may assume a role."""
         part = {"PutRolePolicy": "PolicyDocument", "CreateRole": "AssumeRolePolicyDocument"}.get(request.action)
         credentials = self.known.get(request.key)
+        if request.action == "DeleteRolePolicy" and credentials and request.has_signature_of(credentials):
+            self.policies.get(request.form["RoleName"], {}).pop(request.form["PolicyName"], None)
         if not part or not credentials or not request.has_signature_of(credentials):
             return request
         document = json.loads(request.form[part])

@@ -14,6 +14,7 @@ use agent::{
 use sigv4_ec2::{Error, Filter, RunInstances};
 
 const ZONE: &str = "eu-central-1a";
+const DENIED: &str = "UnauthorizedOperation";
 
 fn code<T>(result: Result<T, Error>) -> String {
     result.err().and_then(|error| error.code().map(|code| code.as_str().to_owned())).unwrap_or_default()
@@ -25,6 +26,17 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     let (admin, person) = (cloud.client("ADMIN"), AwsProvider::with_client(cloud.client("AWS"), cluster, "demo".into()));
     let role = person.ensure_profile(&person.resolve(&MachineChoice::default()).expect("EC2 has the image")).expect("IAM works");
     let aws = AwsProvider::with_client(cloud.client_of_role(&role), cluster, "demo".into());
+    let creates = |gib: u32| {
+        let mut tags = tags::of_cluster(cluster, "probe");
+        tags.insert(tags::VOLUME.into(), "1".into());
+        code(aws.client().create_volume(ZONE, gib, "probe", &tags))
+    };
+    let limit = |gib| person.set_disk_limit(gib).and_then(|()| person.disk_limit()).expect("IAM works");
+    assert_eq!((person.disk_limit().ok(), creates(1)), (Some(0), DENIED.into()), "a new role has no permissions for disks");
+    assert_eq!((limit(20), limit(0), creates(1)), (20, 0, DENIED.into()));
+    assert_eq!((limit(20), limit(10), creates(11)), (20, 10, DENIED.into()));
+    // Writing the main policy again must leave the permissions for disks.
+    person.limit_role(&Default::default()).expect("IAM works");
     let machine = |name: &str, zone: &str, tags| {
         let launch = RunInstances { zone: Some(zone.into()), tags, ..RunInstances::new("ami-0a00000000000c602", "t4g.micro", name) };
         Attachment { machine: admin.run_instances(&launch).expect("EC2 launches").remove(0).id, device: "/dev/xvdaa".into() }

@@ -28,7 +28,8 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
     }
     let changes = planned.changes;
     let ports = planned.open_ports.as_ref();
-    let shown = [&changes[..], &provider::port_changes_or_warning(&session.context, session.out, ports)].concat();
+    let role = provider::disk_change_or_warning(&session.context, session.out, planned.disks);
+    let shown = [&changes[..], &provider::port_changes_or_warning(&session.context, session.out, ports), role.as_slice()].concat();
     let drift = provider::drift_or_warning(&session.context, session.out);
     drift.iter().for_each(|line| session.out.say(format!("drift: {line}")));
     if !modules.secrets.is_empty() {
@@ -46,6 +47,10 @@ pub async fn run(mut session: ClusterSession, yes: bool, wait: bool) -> Result<E
         if !ask(session.out, yes, &question).await? {
             return Err(Failure::negative("nothing was applied"));
         }
+    }
+    // Give only the permissions that the user has seen. Give them first, because IAM needs some seconds to spread them.
+    if let Some(disks) = role.and(planned.disks) {
+        provider::permit_disks(&session.context, session.out, disks);
     }
     files.send(&mut session.client, session.out, &project).await?;
     set_secrets(&mut session.client, &project, &modules).await?;
@@ -110,7 +115,9 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
     let asked = v1::PlanRequest { rollback: true, project: project.name().to_owned(), ..Default::default() };
     let mut reply = session.client.plan(asked).await.map_err(|e| e.failure(what).into_no())?;
     reply.changes.retain(|change| change.sign != plan::LATER);
+    let role = provider::disk_change_or_warning(&session.context, session.out, reply.disks.filter(|_| reply.error.is_empty()));
     if reply.error.is_empty() {
+        reply.changes.extend(role.clone());
         reply.changes.extend(provider::port_changes_or_warning(&session.context, session.out, reply.open_ports.as_ref()));
         session.out.say(match reply.changes.is_empty() {
             true => "the declarations stay the same".to_owned(),
@@ -124,6 +131,9 @@ pub async fn rollback(mut session: ClusterSession, yes: bool, wait: bool) -> Res
     let question = format!("Return to the modules from before version {}?", before);
     if !ask(session.out, yes, &question).await? {
         return Err(Failure::negative("nothing was changed"));
+    }
+    if let Some(disks) = role.and(reply.disks) {
+        provider::permit_disks(&session.context, session.out, disks);
     }
     let back = Change::ModulesRollback(v1::ModulesRollback {});
     let written = session.client.change(&project, back).await.map_err(|e| e.failure(what))?;

@@ -37,12 +37,13 @@ async fn run(mut session: ClusterSession) -> Result<Exit, Failure> {
         LocalFiles::pack(&session.context, session.out, reply.local_files, &mut modules).await.map_err(Failure::into_no)?;
         reply = ask_for_all(&mut session.client, &project, modules.request(&project)).await?;
     }
-    let v1::PlanReply { changes: all, local_images, open_ports, .. } = reply;
+    let v1::PlanReply { changes: all, local_images, open_ports, disks, .. } = reply;
     if !local_images.is_empty() {
         session.out.say(format!("not compared: {}; `disco apply` first creates new images from them", local_images.join(", ")));
     }
     let (later, mut changes): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| change.sign == LATER);
     changes.extend(provider::port_changes_or_warning(&session.context, session.out, open_ports.as_ref()));
+    changes.extend(provider::disk_change_or_warning(&session.context, session.out, disks));
     let drift = provider::drift_or_warning(&session.context, session.out);
     if session.out.json {
         let drift = drift.iter().map(|line| json::drift(line));

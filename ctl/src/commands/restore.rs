@@ -11,7 +11,7 @@ use crate::folder::context::Context;
 use crate::folder::modules::{self, Modules};
 use crate::project::restore::Backup;
 use crate::project::take_over::Consent;
-use crate::project::{Project, load, ports};
+use crate::project::{Project, disks, load, ports};
 use crate::provider::site_of;
 use crate::render::volumes::newest;
 use crate::script::hooks::Script;
@@ -45,6 +45,13 @@ pub async fn run(global: &Global, out: Out, spawner: &Spawner, file: &str, yes: 
         out.say(format!("warning: {}", failure.in_one_line()));
     }
     let progress = project.progress;
+    // Skip this once the cluster has a disk: an apply may have raised the limit since an earlier run of this command.
+    let status = project.cluster_client()?.status(false).await.map_err(|e| e.failure(CANNOT))?;
+    let has_disk = status.volumes.iter().any(|volume| volume.disk.as_ref().is_some_and(|disk| !disk.id.is_empty()));
+    let wanted = v1::WantedDisks { largest_gib: backup.state.largest_disk(), grows: true };
+    if wanted.largest_gib > 0 && !has_disk {
+        disks::permit(project.kind(), &project.context, wanted, |line| progress.line(line));
+    }
     let status = fill_volumes(project.cluster_client()?, &backup.state, progress).await?;
     project.remember(&status)?;
     ports::change(project.kind(), &project.context, status.open_ports.as_ref(), |line| progress.line(line));

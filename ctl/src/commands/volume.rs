@@ -12,6 +12,7 @@ use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::now_ms;
 use crate::terminal::progress::Progress;
 use crate::terminal::prompt::ask;
+use agent::model::disk::problem_subject;
 use agent::model::project::Project;
 use agent::model::spelling::nearest;
 use proto::v1::{self, volume_output::Output, write_request};
@@ -250,7 +251,7 @@ async fn relocate(mut session: ClusterSession, name: &str, to: &str, yes: bool) 
             return Err(Failure::negative(what).because(why).hint(format!("the volume stays on {}", screen::node_of(volume, status))));
         }
         // Stop waiting if the disk is stuck: the user may have to act, and the problem's text says how.
-        if let Some(problem) = status.problems.iter().find(|problem| problem.starts_with(&format!("the disk of volume {name} is not "))) {
+        if let Some(problem) = status.problems.iter().find(|problem| problem.starts_with(&problem_subject(name))) {
             return Err(Failure::negative(format!("volume `{name}` has not moved yet"))
                 .because(problem)
                 .hint("the cluster continues the move"));

@@ -11,7 +11,7 @@ use crate::cluster::stack_secrets::set_secrets;
 use crate::folder::modules;
 use crate::folder::modules::Modules;
 use crate::project::Project as Folder;
-use crate::project::ports;
+use crate::project::{disks, ports};
 use crate::terminal::message::Failure;
 use agent::model::project::Project;
 use proto::v1::{self, project_write::Change};
@@ -59,9 +59,23 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     Ok(())
 }
 
+/// Lets the nodes create the disks that the modules declare. The modules declare none unless they contain the word `disk`.
+async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<(), Failure> {
+    if !modules.texts.values().any(|text| text.contains("disk")) {
+        return Ok(());
+    }
+    let planned = folder.cluster_client()?.plan(modules.request(project)).await;
+    let planned = planned.map_err(|e| e.failure("the cluster cannot run cluster.js"))?;
+    if let Some(wanted) = planned.disks.filter(|_| planned.error.is_empty()) {
+        disks::permit(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
+    }
+    Ok(())
+}
+
 async fn push(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<u64, Failure> {
     let mut modules = modules.clone();
     send_local(folder, project, &mut modules).await?;
+    permit_disks(folder, project, &modules).await?;
     set_secrets(folder.cluster_client()?, project, &modules).await?;
     let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
     let reply = folder.cluster_client()?.change(project, put).await.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;

@@ -3,6 +3,7 @@
 //! `disco` may be killed at any moment. So each step is recorded in the journal before the step begins, and is safe to repeat.
 
 pub mod admission;
+pub mod disks;
 pub mod load;
 pub mod options;
 pub mod ports;
@@ -163,6 +164,11 @@ pub trait Site: Sync {
     /// Opens the ports that the services request to all addresses, and closes the other ports. Returns what has changed.
     fn change_ports(&self, _context: &Context, _ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         Ok(Vec::new())
+    }
+
+    /// Lets the nodes create and move the wanted disks, and no larger ones. Returns the change as a line of a plan.
+    fn permit_disks(&self, _: &Context, _: v1::WantedDisks, _: disks::Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+        Ok(None)
     }
 
     /// The price of `nodes` machines, as text for the user. `wish`: the arguments of `start_instance`. Returns `None` if the machines

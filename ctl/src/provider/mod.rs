@@ -8,7 +8,7 @@ mod ownership;
 mod revive;
 
 use crate::folder::context::{ClusterFile, Context};
-use crate::project::{Site, ports};
+use crate::project::{Site, disks, ports};
 use crate::terminal::message::Failure;
 use crate::terminal::out::Out;
 use crate::terminal::text::plain;
@@ -61,6 +61,25 @@ pub fn port_changes_or_warning(context: &Context, out: Out, ports: Option<&v1::O
 /// Makes the ports that services request reachable from any address, closes all other ports, and prints the changes.
 pub fn change_ports(context: &Context, out: Out, ports: Option<&v1::OpenPorts>) {
     ports::change(of_folder(context), context, ports, |line| out.say(line));
+}
+
+/// Returns the change that [`permit_disks`] would make. A failure is only a warning.
+pub fn disk_change_or_warning(context: &Context, out: Out, wanted: Option<v1::WantedDisks>) -> Option<v1::PlannedChange> {
+    let wanted = wanted?;
+    if wanted.grows && matches!(context.own_cluster(), Ok(None)) {
+        out.say(format!(
+            "warning: this folder cannot let the nodes create disks of {} GiB; the new disks wait until you also run `disco apply` in the \
+             cluster's folder, which has client.js",
+            wanted.largest_gib
+        ));
+    }
+    let change = of_folder(context).and_then(|site| site.permit_disks(context, wanted, disks::Mode::Plan));
+    change.unwrap_or_else(|failure| warned(out, &failure).pop())
+}
+
+/// Lets the nodes create and move the wanted disks, and no larger ones. Prints the change.
+pub fn permit_disks(context: &Context, out: Out, wanted: v1::WantedDisks) {
+    disks::permit(of_folder(context), context, wanted, |line| out.say(line));
 }
 
 /// The provider of the cluster that was created from this folder. If there is no such cluster, returns `local`, which has nothing to

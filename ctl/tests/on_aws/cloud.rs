@@ -3,7 +3,7 @@
 
 use crate::running::Running;
 use serde_json::Value;
-use sigv4_ec2::{Address, Client, Filter, Instance};
+use sigv4_ec2::{Address, Client, Credentials, Filter, Instance};
 use std::{
     path::{Path, PathBuf},
     process::{Command, Output, Stdio},
@@ -43,6 +43,15 @@ impl Cloud {
     fn client_at(&self, endpoint: &str) -> Client {
         let client = Client::builder(self.0.variable("AWS_REGION")).endpoint(self.0.variable(endpoint));
         client.credentials(self.0.credentials("ADMIN")).build().expect("the cloud returns valid addresses")
+    }
+
+    /// A client with the keys that AWS gives to a machine with this role.
+    pub fn client_of_role(&self, role: &str) -> Client {
+        let keys = self.order("POST", "/role", &format!(r#"{{"name": "{role}"}}"#));
+        let keys: Value = serde_json::from_str(&keys).expect("the answer is JSON");
+        let part = |name: &str| keys[name].as_str().expect("the key is a string").to_owned();
+        let client = Client::builder(self.0.variable("AWS_REGION")).endpoint(self.endpoint());
+        client.credentials(Credentials::new(part("key"), part("secret"), Some(part("token")))).build().expect("the address is valid")
     }
 
     pub fn order(&self, method: &str, path: &str, body: &str) -> String {

@@ -13,6 +13,7 @@ const SCRIPT: &str = r#"
 export async function init() { return new Cluster({ name: "example", provider: await AwsProvider.init({ name: "aws", region: "eu-central-1" }) }) }
 export function configure(cluster) {
   cluster.backups({ to: "s3://copies/lab", endpoint: "ENDPOINT" });
+  cluster.volume("big", { disk: "1GiB" });
   cluster.service("db", { command: ["sleep", "9999"], env: { WORD: secret("db") } });
 }
 "#;
@@ -34,10 +35,12 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     [&lost, &project].iter().for_each(|folder| folder.write("cluster.js", &script));
     lost.ok(&["apply", "--yes"]);
     lost.ok(&["kv", "set", "kept", "yes"]);
-    // No service uses this volume. `copied/restored.rs` tests a volume that is in use.
+    // No service uses these volumes. `copied/restored.rs` tests a volume that is in use.
     fs::write(files.path().join("photo"), "photo").expect("the disk works");
-    lost.ok(&["volume", "import", "data", files.path().to_str().expect("the path is text")]);
-    lost.ok(&["volume", "backup", "data"]);
+    for volume in ["data", "big"] {
+        lost.ok(&["volume", "import", volume, files.path().to_str().expect("the path is text")]);
+        lost.ok(&["volume", "backup", volume]);
+    }
     typed(&lost, &["backup", "by-hand.age"], PASSPHRASE);
     let key = format!("lab/{}/cluster.age", lost.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id"));
     lost.until("the backup is in the bucket", SOON, || storage.get(&key).is_some());
@@ -60,6 +63,8 @@ fn a_whole_cluster_comes_back_from_the_nightly_file_by_one_command() {
     let volume: Value = serde_json::from_str(&prints(&["volume", "inspect", "data", "--json"])).expect("the output is JSON");
     let read = format!("cat {}/photo", volume["path"].as_str().expect("it has a path"));
     assert_eq!(project.instances().iter().map(|instance| cloud.prints(&instance.id, &read)).collect::<String>(), "photo");
+    let big: Value = serde_json::from_str(&prints(&["volume", "inspect", "big", "--json"])).expect("the output is JSON");
+    assert_eq!((&big["disk"]["state"], &big["files"]), (&"attached".into(), &1.into()), "the new role must be allowed to create disks");
     assert_eq!(prints(&["kv", "get", "kept"]), "yes\n");
     project.ok(&["status"]);
     assert_eq!(

@@ -121,6 +121,20 @@ pub fn device_name(index: u32) -> String {
     alloc::format!("/dev/xvd{first}{second}")
 }
 
+/// The disks that the nodes must be allowed to create and move, before and after a planned change.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct WantedDisks {
+    /// The largest disk in GiB that exists, is declared, or will be declared; 0: none.
+    pub largest_gib: u32,
+    /// Whether the change declares the first disk, or a larger one than before.
+    pub grows: bool,
+}
+
+/// The first words of each problem with this volume's disk. `disco volume move` recognizes these problems by them.
+pub fn problem_subject(volume: &str) -> String {
+    alloc::format!("the disk of volume {volume} ")
+}
+
 /// A change of one disk, in the log.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum DiskChange {

@@ -8,7 +8,7 @@ use super::{
     certificate::CertificateView,
     command::Command,
     digest::Digest,
-    disk::DiskRecord,
+    disk::{DiskRecord, WantedDisks},
     event::Event,
     ids::{ClusterId, MemberId, NodeId, OperationId, RequestId},
     image::ImageView,
@@ -241,6 +241,7 @@ pub enum Answer {
         local_files: Vec<WantedFiles>,
         /// The ports that the services of all projects need open after the change.
         open_ports: BTreeSet<OpenPort>,
+        disks: WantedDisks,
     },
     /// The printed value of an expression, or the script's error.
     Evaluated {

@@ -4,6 +4,7 @@ use crate::world::{World, spec};
 use disco_core::{
     logic::state::State,
     model::{
+        backup::Backups,
         command::{Command, ProjectChange},
         container::{ContainerSpec, Image},
         ids::{RequestId, Ticket},
@@ -212,6 +213,30 @@ fn a_script_changes_only_its_own_project() {
     world.answer(Ok(with_settings));
     let error = world.replica.state().script_of(&project("blog")).expect("the project exists").error.clone();
     assert!(error.contains("belong to its first project"), "{error}");
+}
+
+#[test]
+fn only_an_administrator_may_plan_a_new_or_larger_disk() {
+    let with_disks = |disks: &[(&str, u32)]| {
+        let backups = Backups { disks: disks.iter().map(|(name, gib)| (name.to_string(), *gib)).collect(), ..Backups::default() };
+        ScriptReport { declared: Some(Declaration { backups: Some(backups.into()), ..Declaration::default() }), ..ScriptReport::default() }
+    };
+    let mut world = World::new();
+    apply(&mut world, "blog", "one", with_disks(&[("db", 10)]));
+    let mut plan = |principal: Principal, disks: &[(&str, u32)]| {
+        world.asked += 1;
+        let (ticket, request) = (Ticket(world.asked), Request::Plan { project: project("blog"), modules: Some(modules("two")) });
+        world.input(Input::Request { ticket, principal, request });
+        world.answer(Ok(with_disks(disks)));
+        let Some(Answer::Planned { error, disks, .. }) = world.answers.remove(&ticket.0) else { panic!("expected a plan") };
+        (error.is_empty(), disks.largest_gib, disks.grows)
+    };
+    let deployer = || Principal::Deploy(project("blog"));
+    assert_eq!(plan(deployer(), &[("db", 10)]), (true, 10, false));
+    assert_eq!(plan(deployer(), &[]), (true, 10, false), "the old declaration may still create its disk");
+    assert_eq!(plan(deployer(), &[("db", 11)]), (false, 11, true));
+    assert_eq!(plan(deployer(), &[("db", 10), ("more", 1)]), (false, 10, false));
+    assert_eq!(plan(Principal::Admin, &[("db", 10), ("more", 20)]), (true, 20, true));
 }
 
 #[test]

@@ -138,11 +138,11 @@ impl Api {
         match answer {
             Answer::Written { index, result } => Ok(Reply::Write(to_proto::write_reply(index, result))),
             Answer::Read { index, view } => Ok(Reply::Read(to_proto::read_reply(index, view))),
-            Answer::Planned { mut changes, users, error, local_images, local_files, open_ports } => {
+            Answer::Planned { mut changes, users, error, local_images, local_files, open_ports, disks } => {
                 for user in users {
                     changes.push(with_files(user).await);
                 }
-                Ok(Reply::Plan(to_proto::plan_reply(changes, error, local_images, local_files, open_ports)))
+                Ok(Reply::Plan(to_proto::plan_reply(changes, error, local_images, local_files, open_ports, disks)))
             }
             Answer::Evaluated { value, error } => Ok(Reply::Eval(v1::EvalReply { value, error })),
             Answer::Joined(admission) => Ok(Reply::Join(self.certify(admission)?)),

@@ -199,7 +199,7 @@ impl ProviderError {
         match self {
             ProviderError::Cloud { what, source, .. } if aws::is_launch(what) => aws::remedy(source),
             ProviderError::Cloud { what, .. } if aws::is_about_disks(what) && aws::is_denied(self) => Some(format!(
-                "the nodes' role may not {what}: `disco apply` updates the role's permissions, unless client.js names the role"
+                "the nodes' role may not {what}: run `disco apply` in the folder with client.js; if that names a role, see docs/aws.md"
             )),
             _ => None,
         }

@@ -7,7 +7,7 @@ use crate::model::{
     codec,
     container::Image,
     copies::{MoveStep, Repository},
-    disk::DiskRecord,
+    disk::{DiskRecord, WantedDisks},
     event::Event,
     ids::{ClusterId, MemberId, NodeId},
     image::ImageView,
@@ -306,11 +306,13 @@ pub fn plan_reply(
     local_images: Vec<String>,
     local_files: Vec<WantedFiles>,
     open: BTreeSet<OpenPort>,
+    disks: WantedDisks,
 ) -> v1::PlanReply {
     let out = |change: PlannedChange| v1::PlannedChange { sign: change.sign.into(), subject: change.subject, detail: change.detail };
     let wanted = |files: WantedFiles| v1::WantedFiles { path: files.path, written: files.is_written, has_volume: files.has_volume };
     let local_files = local_files.into_iter().map(wanted).collect();
-    v1::PlanReply { changes: changes.into_iter().map(out).collect(), error, local_images, local_files, open_ports: Some(open_ports(open)) }
+    let (open_ports, disks) = (Some(open_ports(open)), Some(v1::WantedDisks { largest_gib: disks.largest_gib, grows: disks.grows }));
+    v1::PlanReply { changes: changes.into_iter().map(out).collect(), error, local_images, local_files, open_ports, disks }
 }
 
 fn open_ports(ports: BTreeSet<OpenPort>) -> v1::OpenPorts {

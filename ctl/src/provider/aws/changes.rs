@@ -1,9 +1,9 @@
-//! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers both the ports that services
-//! request and any changes that were made outside of Disco.
+//! Compares the cluster's AWS resources with their desired state, and corrects any differences. This covers the ports that services
+//! request, the permissions for disks, and any changes that were made outside of Disco.
 
 use super::{failed, notes::Notes, of_folder};
 use crate::folder::context::Context;
-use crate::project::ports;
+use crate::project::{disks::Mode, ports};
 use crate::terminal::message::Failure;
 use agent::drivers::provider::{AwsProvider, Drift, Provider as _, ProviderError, aws::parameter, aws::site};
 use agent::model::open_port::OpenPort;
@@ -58,4 +58,37 @@ pub fn ports(
     };
     let opens = open.into_iter().map(|port| change(ports::OPENS, port, "open to everybody"));
     Ok(opens.chain(close.into_iter().map(|port| change("-", port, "no service wants it open"))).collect())
+}
+
+/// Compares the disks that the nodes' role may create with the wanted ones. Returns the change as a line of a plan.
+///
+/// # Errors
+/// AWS refuses or does not answer, or the role is the user's own and may need more permissions.
+pub fn disks(context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+    let Some((aws, notes)) = of_folder(context)? else { return Ok(None) };
+    let gib = wanted.largest_gib;
+    // This policy does not depend on the launch parameters, so `disco` sets it even after a takeover.
+    if notes.parameters.get(parameter::INSTANCE_PROFILE) != Some(&aws.name()) {
+        let advice = format!("the nodes have a role of yours: let it create and move disks of up to {gib} GiB (docs/aws.md)");
+        return if wanted.grows { Err(Failure::error(advice)) } else { Ok(None) };
+    }
+    let cannot = "cannot change which disks the nodes may create; run `disco apply` again with the credentials of the cluster's account";
+    let before = match aws.disk_limit() {
+        // Do not warn about disks in a cluster that has never had any.
+        Err(_) if gib == 0 && !notes.had_disks => return Ok(None),
+        before => before.map_err(failed(cannot))?,
+    };
+    if before == gib {
+        return Ok(None);
+    }
+    if mode == Mode::Apply {
+        Notes::change(context, |notes| notes.had_disks = true)?;
+        aws.set_disk_limit(gib).map_err(failed(cannot))?;
+    }
+    let (sign, detail) = match (before, gib) {
+        (_, 0) => ("-", "may not create or move disks".to_owned()),
+        (0, _) => ("+", format!("may create and move disks of up to {gib} GiB")),
+        _ => ("~", format!("may create and move disks of up to {gib} GiB, instead of {before} GiB")),
+    };
+    Ok(Some(v1::PlannedChange { sign: sign.into(), subject: "nodes' role".into(), detail }))
 }

@@ -6,9 +6,10 @@
 //! passes after an interrupted `disco destroy`: AWS still shows a machine or the security group.
 
 use super::{LOOK_AGAIN, Notes, failed, provider};
+use crate::folder::context::Context;
 use crate::project::Project;
 use crate::terminal::message::Failure;
-use agent::drivers::provider::aws::parameter;
+use agent::drivers::provider::{AwsProvider, aws::parameter};
 use std::time::{Duration, Instant};
 
 /// The time limit for removing everything. It allows for the minute or two during which terminating machines still use their security
@@ -62,6 +63,18 @@ fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
     }
 }
 
+/// Whether the nodes may ever have been allowed to create disks. `disco` does not know the past of the user's own role, or of a cluster
+/// that it has taken over.
+fn may_have_disks(context: &Context, aws: &AwsProvider) -> Result<bool, Failure> {
+    let notes = Notes::read(context)?;
+    if notes.had_disks || notes.role.is_some() || notes.keeps_role || notes.taking_over {
+        return Ok(true);
+    }
+    // Another folder may have given the permissions. Store the answer, because the role is deleted before the disks.
+    let Ok(limit) = aws.disk_limit() else { return Ok(true) };
+    Ok(Notes::change(context, |notes| notes.had_disks = limit > 0)?.had_disks)
+}
+
 /// Ends the machines, then removes everything else that has the cluster's tag.
 ///
 /// # Errors
@@ -69,12 +82,13 @@ fn still_used(notes: &Notes, strangers: &[String]) -> Failure {
 pub async fn destroy(project: &mut Project) -> Result<Vec<String>, Failure> {
     let aws = provider(project)?;
     let names_role = Notes::read(&project.context)?.role.is_some();
+    let may_have_disks = may_have_disks(&project.context, &aws)?;
     let progress = project.progress;
     let (started, mut ended) = (Instant::now(), None);
     let wrong = |e| failed("cannot remove everything")(e).hint("run `disco destroy` again");
     loop {
         let mut tell = |line| progress.line(line);
-        if aws.delete_all(names_role, &mut tell).map_err(wrong)? {
+        if aws.delete_all(names_role, &mut tell).map_err(wrong)? && aws.delete_disks(may_have_disks, &mut tell).map_err(wrong)? {
             // Store `ended` before deleting the security group. Afterwards AWS shows no resource of the cluster, so `check_is_visible`
             // would fail without this flag.
             Notes::change(&project.context, |notes| notes.ended = true)?;

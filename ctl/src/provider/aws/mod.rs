@@ -23,7 +23,7 @@ use crate::cluster::ready;
 use crate::folder::context::{ClusterFile, Context, read_small};
 use crate::folder::programs::Program;
 use crate::project::options::Options;
-use crate::project::{Project, Site, reached_at};
+use crate::project::{Project, Site, disks::Mode, reached_at};
 use crate::provider::revive::{self, Again};
 use crate::terminal::message::Failure;
 use agent::drivers::artifacts::Digest;
@@ -185,6 +185,10 @@ impl Site for Aws {
 
     fn change_ports(&self, context: &Context, ports: Option<&v1::OpenPorts>) -> Result<Vec<v1::PlannedChange>, Failure> {
         changes::ports(context, ports, AwsProvider::change_ports)
+    }
+
+    fn permit_disks(&self, context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<Option<v1::PlannedChange>, Failure> {
+        changes::disks(context, wanted, mode)
     }
 
     fn bill(&self, args: &Value, nodes: u32) -> Option<String> {

@@ -69,6 +69,9 @@ pub struct Notes {
     /// permissions of the nodes' role from such parameters.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub keeps_role: bool,
+    /// The nodes' role was allowed to create disks at some time. `disco destroy` must then be able to list them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub had_disks: bool,
     /// `disco destroy` has ended every machine and released every address. Any remaining resources are free of charge.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub ended: bool,

@@ -8,7 +8,7 @@ use crate::{
     logic::state::{DiskVolume, State, rough},
     model::{
         command::Command,
-        disk::{DiskCall, DiskChange, DiskOrder, DiskStep},
+        disk::{DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
         ids::NodeId,
         instance::{InstanceRecord, InstanceState, parameter},
         node::NodeState,
@@ -253,8 +253,7 @@ pub(super) fn is_last_in_zone(state: &State, machine: &InstanceRecord, ending: &
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
     for one in input.state.disk_volumes() {
         let name = if one.is_named { one.name.to_owned() } else { format!("{}.{}", one.name, one.volume.number) };
-        problems
-            .extend(problem(input, one).map(|text| Problem::new(format!("disk of {name}"), format!("the disk of volume {name} {text}"))));
+        problems.extend(problem(input, one).map(|text| Problem::new(format!("disk of {name}"), problem_subject(&name) + &text)));
     }
     for id in input.observed.disks.strays() {
         let text = format!(

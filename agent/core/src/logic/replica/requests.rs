@@ -45,7 +45,7 @@ impl Replica {
             (Request::Read { stale, query }, Principal::Admin | Principal::Node(_) | Principal::Script { .. }) => {
                 self.handle_read(ticket, stale, query)
             }
-            (Request::Plan { project, modules }, Principal::Admin) => self.handle_plan(ticket, project, modules),
+            (Request::Plan { project, modules }, Principal::Admin) => self.handle_plan(ticket, project, modules, true),
             (Request::Eval { project, expression }, Principal::Admin) => self.handle_eval(ticket, project, expression),
             (Request::Recover { lost }, Principal::Admin) => self.handle_recover(ticket, &lost),
             (Request::Backup { index }, Principal::Admin) => self.handle_backup(ticket, index),
@@ -73,7 +73,7 @@ impl Replica {
         match request {
             Request::Write { id, op } if op.topic() == Topic::Modules(own.clone()) => self.handle_write(ticket, id, op, None),
             Request::Read { stale, query: Query::Status } => self.handle_read(ticket, stale, Query::ProjectStatus(own.clone())),
-            Request::Plan { project, modules } if project == *own => self.handle_plan(ticket, project, modules),
+            Request::Plan { project, modules } if project == *own => self.handle_plan(ticket, project, modules, false),
             _ => self.refuse(ticket, "denied", format!("this certificate may apply project `{own}` and nothing else")),
         }
     }

@@ -11,6 +11,7 @@ use crate::{
         state::{NO_EARLIER_MODULES, check_modules},
     },
     model::{
+        disk::WantedDisks,
         ids::Ticket,
         limits::SCRIPT_CALLS_MAX,
         local_files::{self, WantedFiles},
@@ -28,10 +29,18 @@ pub(super) struct Question {
     hook: Hook,
     /// The modules to plan with. An expression is evaluated with the modules that are currently loaded.
     modules: Option<Arc<ModuleSet>>,
+    /// `false`: the client has a deploy certificate.
+    is_admin: bool,
 }
 
 impl Replica {
-    pub(in crate::logic::replica) fn handle_plan(&mut self, ticket: Ticket, project: Project, modules: Option<BTreeMap<String, String>>) {
+    pub(in crate::logic::replica) fn handle_plan(
+        &mut self,
+        ticket: Ticket,
+        project: Project,
+        modules: Option<BTreeMap<String, String>>,
+        is_admin: bool,
+    ) {
         if self.leading.is_none() {
             let answer = self.redirect();
             return self.reply(ticket, answer);
@@ -44,11 +53,11 @@ impl Replica {
             return self.refuse(ticket, code, why);
         }
         let set = Arc::new(ModuleSet { version: 0, pushed_ms: self.state.stamp_ms, files: modules });
-        self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(set) });
+        self.ask_script(Question { ticket, project, hook: Hook::Configure, modules: Some(set), is_admin });
     }
 
     pub(in crate::logic::replica) fn handle_eval(&mut self, ticket: Ticket, project: Project, expression: String) {
-        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None });
+        self.ask_script(Question { ticket, project, hook: Hook::Eval { expression }, modules: None, is_admin: true });
     }
 
     fn ask_script(&mut self, question: Question) {
@@ -93,22 +102,35 @@ impl Replica {
                 let checked = self.state.check_after(&question.project, &declared.services);
                 let checked = checked.and_then(|()| self.state.check_public(&question.project, &declared.services));
                 let checked = checked.and_then(|()| self.state.check_disks(&question.project, &declared));
+                let checked = checked.and_then(|()| if question.is_admin { Ok(()) } else { self.check_adds_no_disk(&declared) });
                 let error = checked.err().unwrap_or_default();
                 self.state.keep_contents(&mut declared);
                 let changes = plan::changes(&self.state, &question.project, &declared);
                 let users = self.with_plan_input(|input| plan::user_changes(input, &question.project, &declared));
                 let others = self.state.services.iter().filter(|(name, _)| !question.project.owns(name)).map(|(_, service)| service.spec());
                 let open_ports = open_ports(others.chain(declared.services.values()));
-                Answer::Planned { changes, users: users.unwrap_or_default(), error, local_images, local_files, open_ports }
+                let before = self.state.largest_disk();
+                let largest_gib = declared.backups.iter().flat_map(|all| all.disks.values().copied()).fold(before, u32::max);
+                let disks = WantedDisks { largest_gib, grows: largest_gib > before };
+                Answer::Planned { changes, users: users.unwrap_or_default(), error, local_images, local_files, open_ports, disks }
             }
             (Some(_), Err(error)) => {
-                let (changes, users, local_images, local_files, open_ports) = Default::default();
-                Answer::Planned { changes, users, error, local_images, local_files, open_ports }
+                let (changes, users, local_images, local_files, open_ports, disks) = Default::default();
+                Answer::Planned { changes, users, error, local_images, local_files, open_ports, disks }
             }
             (None, Ok(report)) => Answer::Evaluated { value: report.value, error: String::new() },
             (None, Err(error)) => Answer::Evaluated { value: String::new(), error },
         };
         self.reply(question.ticket, answer);
+    }
+
+    /// Disks cost money, so only an administrator may declare a new one or a larger one.
+    fn check_adds_no_disk(&self, declared: &Declaration) -> Result<(), String> {
+        let known = |name: &str| self.state.declared_disk(name).max(self.state.disk_of(name).map(|disk| disk.gib));
+        match declared.backups.iter().flat_map(|all| &all.disks).find(|(name, gib)| Some(**gib) > known(name)) {
+            Some((name, _)) => Err(format!("volume `{name}`: a deploy certificate may not add a `disk`; an administrator must apply it")),
+            None => Ok(()),
+        }
     }
 
     /// The local files and folders (beside cluster.js) that the declaration refers to, but that are missing from the modules' file list.

@@ -19,9 +19,9 @@ impl AwsProvider {
         Ok(!listed.is_empty())
     }
 
-    /// Removes everything except the security groups, and calls `tell` for each thing removed. Returns true if nothing is left that costs
-    /// money. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials may lack
-    /// the permission to read roles.
+    /// Removes everything except the disks and the security groups, and calls `tell` for each thing removed. Returns true if all machines
+    /// have ended. `names_role` means that the user configured an existing IAM role for the nodes. In that case, the user's credentials
+    /// may lack the permission to read roles.
     ///
     /// # Errors
     /// A request to AWS failed. Call this again to continue.
@@ -45,19 +45,21 @@ impl AwsProvider {
         if self.remove_own_profile(names_role)? {
             tell(format!("deleted role {}", self.name()));
         }
-        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated) && self.delete_disks(tell)?)
+        Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
     }
 
-    /// Deletes the disks of volumes, after the machines have ended. Returns false if EC2 has not freed all of them yet.
-    fn delete_disks(&self, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
+    /// Deletes the disks of volumes, after the machines have ended. Returns false if EC2 has not freed all of them yet. `may_exist`: the
+    /// nodes may have been allowed to create disks at some time.
+    ///
+    /// # Errors
+    /// A request to AWS failed, or a machine outside the cluster has a disk.
+    pub fn delete_disks(&self, may_exist: bool, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
         let disks = match self.all_disks() {
-            // The policy of earlier releases does not allow this call, and most clusters have no disks.
+            // The user's policy for an earlier release does not allow this call.
+            Err(error) if error::is_denied(&error) && !may_exist => return Ok(true),
             Err(error) if error::is_denied(&error) => {
-                let (tag, cluster) = (tags::CLUSTER, self.cluster);
-                tell(format!(
-                    "your policy lacks ec2:DescribeVolumes: if you used `disk`, delete the EBS volumes with the tag {tag}={cluster}"
-                ));
-                return Ok(true);
+                let what = "the cluster's disks may still cost money: add ec2:DescribeVolumes and ec2:DeleteVolume to your policy";
+                return Err(ProviderError::Answer { what: what.into() });
             }
             disks => disks?,
         };

@@ -40,8 +40,8 @@ impl AwsProvider {
     }
 
     /// Creates the instance profile that a node needs when it is the leader. The profile allows launching machines with these parameters.
-    /// It also allows starting, stopping and terminating this cluster's machines, moving the cluster's public address, and managing
-    /// the disks of its volumes. Its other permissions are read-only.
+    /// It also allows starting, stopping and terminating this cluster's machines, and moving the cluster's public address. Its other
+    /// permissions are read-only.
     pub fn ensure_profile(&self, launch: &BTreeMap<String, String>) -> Result<String, ProviderError> {
         let name = self.name();
         let wrong = |error| aws_error("create the nodes' role", error);
@@ -110,7 +110,7 @@ impl AwsProvider {
     /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
     /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the image, type, disk
     /// size, key pair and security group that the parameters name. So a compromised node can launch more of the same machines, up to the
-    /// account's limits, but nothing more expensive. It can also create empty gp3 disks, but none from a snapshot.
+    /// account's limits, but nothing more expensive. The permissions for disks are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
         let (partition, cluster) = (self.client.partition(), self.cluster.to_string());
         let tag = tags::CLUSTER;
@@ -163,31 +163,7 @@ impl AwsProvider {
                     "Effect": "Allow",
                     "Action": "ec2:CreateTags",
                     "Resource": ec2(&["instance", "volume"]),
-                    "Condition": { "StringEquals": { "ec2:CreateAction": ["RunInstances", "CreateVolume"] } },
-                },
-                {
-                    "Effect": "Allow",
-                    "Action": "ec2:CreateVolume",
-                    "Resource": ec2(&["volume"]),
-                    "Condition": {
-                        "StringEquals": { format!("aws:RequestTag/{tag}"): cluster, "ec2:VolumeType": "gp3" },
-                        "Null": { format!("aws:RequestTag/{}", tags::VOLUME): "false", "ec2:ParentSnapshot": "true" },
-                    },
-                },
-                {
-                    "Effect": "Allow",
-                    "Action": ["ec2:AttachVolume", "ec2:DetachVolume", "ec2:DeleteVolume"],
-                    "Resource": ec2(&["volume"]),
-                    "Condition": {
-                        "StringEquals": { format!("aws:ResourceTag/{tag}"): cluster },
-                        "Null": { format!("aws:ResourceTag/{}", tags::VOLUME): "false" },
-                    },
-                },
-                {
-                    "Effect": "Allow",
-                    "Action": ["ec2:AttachVolume", "ec2:DetachVolume"],
-                    "Resource": ec2(&["instance"]),
-                    "Condition": { "StringEquals": { format!("aws:ResourceTag/{tag}"): cluster } },
+                    "Condition": { "StringEquals": { "ec2:CreateAction": "RunInstances" } },
                 },
                 {
                     "Effect": "Allow",

@@ -4,6 +4,7 @@
 //! duplicate. The nodes use them but never change them. Only this module lists and removes them, so nothing that costs money is forgotten.
 
 mod delete_all;
+mod disk_policy;
 mod drift;
 mod identity;
 mod network;
