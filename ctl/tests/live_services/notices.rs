@@ -1,6 +1,9 @@
 //! Tests that the cluster posts notices about its problems to an external web server, even if its leader is killed meanwhile.
 
-use crate::common::{Project, kill, wait_until};
+use crate::{
+    common::{Project, kill, wait_until},
+    signal,
+};
 use serde_json::Value;
 use std::{
     io::{BufRead as _, BufReader, Read as _, Write as _},
@@ -98,4 +101,22 @@ fn a_problem_and_its_end_are_posted_once_although_the_leader_is_killed_before_ea
     kill_leader();
     wait_until(SOON, "a notice of its end", || receiver.count("ended", ABOUT) == 1, || project.tell());
     assert_eq!(receiver.count("begun", ABOUT), 1, "{:#?}", receiver.received());
+}
+
+#[test]
+fn a_manager_posts_that_it_has_no_leader() {
+    let (project, receiver) = (Project::new(), Receiver::start());
+    project.write("cluster.js", &script(&receiver.url, ""));
+    project.ok(&["bootstrap", "--yes"]);
+    project.wait_for_managers(3, SOON);
+    wait_until(SOON, "the first notice", || !receiver.received().is_empty(), || project.tell());
+    let majority: Vec<u32> = project.running().into_iter().map(|(_, pid)| pid).take(2).collect();
+    let is_posted = |list: &str| (1..=3).any(|node| receiver.count(list, &format!("node n{node} leaderless")) == 1);
+    let received = || format!("{:#?}", receiver.received());
+
+    majority.iter().for_each(|pid| signal(*pid, "-STOP"));
+    wait_until(SOON, "a notice of the outage", || is_posted("begun"), received);
+    assert!(received().contains("has no leader: no majority of the 3 managers: waiting for"), "{}", received());
+    majority.iter().for_each(|pid| signal(*pid, "-CONT"));
+    wait_until(SOON, "a notice of its end", || is_posted("ended"), received);
 }

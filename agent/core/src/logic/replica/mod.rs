@@ -138,6 +138,7 @@ pub struct Replica {
     contact: Contact,
     moved: Moved,
     returning: Returning,
+    outage: notify::Outage,
     processes: Processes,
     tasks: Tasks,
     script: Scripting,
@@ -180,6 +181,7 @@ impl Replica {
             contact: Contact::new(now.mono),
             moved: Moved::default(),
             returning: Returning::default(),
+            outage: notify::Outage::new(config.timings.notice_after_ms),
             processes: Processes::default(),
             tasks: Tasks::new(config.assignment.take(), now.mono + config.timings.alone_after_ms),
             script: Scripting::default(),
@@ -394,6 +396,7 @@ impl Replica {
         }
         self.expire();
         self.send_report_if_due();
+        self.notify_outage();
         self.promote_next_keys();
         self.refresh_access();
     }

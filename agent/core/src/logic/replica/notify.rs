@@ -1,5 +1,7 @@
 //! Reports when a problem begins or ends, by posting a notice to the URL in the cluster's option `notify`. `logic/notices.rs` decides what
 //! is new.
+//!
+//! The leader posts all problems except one: a manager that has no leader posts that itself.
 
 use super::Replica;
 use crate::{
@@ -7,11 +9,40 @@ use crate::{
     model::{
         command::Command,
         io::{Effect, Level},
-        notice,
+        notice::{self, Posted, Problem},
     },
 };
 
+/// What this process has posted about its missing leader. It is not stored, because no log entry can be written without a leader.
+pub(super) struct Outage {
+    notices: Notices,
+    posted: Posted,
+}
+
+impl Outage {
+    pub(super) fn new(after_ms: u64) -> Outage {
+        Outage { notices: Notices::new(after_ms), posted: Posted::new() }
+    }
+}
+
 impl Replica {
+    /// Posts that this manager has no leader, and later that it has one again.
+    pub(super) fn notify_outage(&mut self) {
+        let (now, name) = (self.now.mono, &self.config.name);
+        let is_wanted = self.consensus.is_some() && !self.stopped && !self.state.destroying;
+        let Some(url) = self.state.settings.notify.as_ref().filter(|_| is_wanted && self.outage.notices.is_due(now)) else { return };
+        let problem = self.leaderless().map(|why| Problem::new(format!("node {name} leaderless"), format!("{name} has no leader: {why}")));
+        let Outage { notices, posted } = &mut self.outage;
+        if let Some(new) = notices.unrecorded() {
+            *posted = new.clone();
+        }
+        notices.look(problem.into_iter().collect(), Some(posted), now);
+        if let Some((number, notice)) = notices.next(url, &self.state.name, Some(posted), now) {
+            // This id has the term 0, so it differs from the ids of all leaders (`call_id`).
+            self.effects.push_back(Effect::Notify { id: number.into(), notice });
+        }
+    }
+
     /// Called by the leader after each plan.
     pub(super) fn notify(&mut self) {
         let (now, after_ms) = (self.now.mono, self.config.timings.notice_after_ms);
@@ -45,6 +76,9 @@ impl Replica {
 
     pub(super) fn handle_notified(&mut self, id: u64, outcome: Result<(), String>) {
         let now = self.now.mono;
+        if let Ok(number) = u32::try_from(id) {
+            return self.outage.notices.answered(number, outcome, now);
+        }
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };
         leading.notices.answered(id as u32, outcome, now);
         if let Some(why) = self.notices_fail() {
