@@ -39,6 +39,8 @@ pub(super) struct Contact {
     newer_members_at: u64,
     removed: Vec<NodeId>,
     authorities: Authorities,
+    /// The log index up to which the leader had applied the log when it sent `authorities`.
+    authorities_at: u64,
     /// The manager that made this node a member. A new member has no state yet, so it trusts and answers this manager until its state lists
     /// the seats of the other nodes.
     added_by: Option<NodeId>,
@@ -115,8 +117,9 @@ impl Contact {
         &self.removed
     }
 
-    pub(super) fn authorities(&self) -> &Authorities {
-        &self.authorities
+    /// The CAs and administrators that the leader has reported, and the log index of that report.
+    pub(super) fn authorities(&self) -> (&Authorities, u64) {
+        (&self.authorities, self.authorities_at)
     }
 
     pub(super) fn leader(&self) -> Option<(NodeId, String)> {
@@ -131,10 +134,10 @@ impl Contact {
         sender.and_then(known).or_else(|| self.leader.clone())
     }
 
-    fn learn(&mut self, managers: Vec<Peer>, removed: Vec<NodeId>, authorities: Authorities) {
+    fn learn(&mut self, managers: Vec<Peer>, removed: Vec<NodeId>, authorities: Authorities, index: u64) {
         (self.managers, self.removed) = (managers, removed);
         if authorities.version >= self.authorities.version {
-            self.authorities = authorities;
+            (self.authorities, self.authorities_at) = (authorities, index);
         }
     }
 
@@ -182,8 +185,9 @@ impl Replica {
                 if let Some(sent) = self.contact.sent.filter(|sent| orders.lease == Some(sent.wall)) {
                     self.take_lease(sent);
                 }
+                let index = orders.index;
                 self.handle_orders(orders);
-                self.contact.learn(managers, removed, authorities);
+                self.contact.learn(managers, removed, authorities, index);
             }
         }
     }

@@ -176,9 +176,10 @@ impl Replica {
 
     /// The CAs to trust: from this node's copy of the state or from the answer to the last report, whichever is newer.
     pub(super) fn authorities(&self) -> Authorities {
-        let reported = self.contact.authorities();
+        let (reported, at) = self.contact.authorities();
+        // The log of a member that the leader cannot connect to stays behind. Its list of administrators may have a revoked one.
         match self.consensus {
-            Some(_) if self.applied > 0 && self.state.ca_version >= reported.version => self.state.authorities(),
+            Some(_) if self.applied > 0 && (self.state.ca_version, self.applied) >= (reported.version, at) => self.state.authorities(),
             _ => reported.clone(),
         }
     }
