@@ -298,3 +298,55 @@ fn a_volume_keeps_its_disk_option_and_a_service_has_only_disks_or_none() {
     cluster.settle();
     assert_refused(declare(&mut cluster, &["plain"], &[("plain", 1)]), "has no disk, and `disk` cannot change");
 }
+
+#[test]
+fn data_on_a_node_is_not_restored_under_a_name_that_declares_a_disk() {
+    let mut cluster = running(&["a", "a"]);
+    declare(&mut cluster, &["plain"], &[]);
+    complete(&mut cluster);
+    declare(&mut cluster, &[], &[]);
+    complete(&mut cluster);
+    assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "plain".into(), used: true })), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &[], &[("plain", 1)]), Outcome::Done);
+    let restore = || Command::Volume(VolumeChange::Restore { number: 2, replace: true, import: None });
+    assert_refused(cluster.apply(restore()), "remove `disk` from its declaration first");
+    declare(&mut cluster, &[], &[]);
+    assert_eq!(cluster.apply(restore()), Outcome::Done);
+}
+
+#[test]
+fn a_recovery_keeps_a_disk_whose_import_may_have_ended() {
+    for lost in [&[][..], &[NodeId(3)]] {
+        let mut cluster = running(&["a", "a"]);
+        cluster.apply(Command::Volume(VolumeChange::Import { name: "data".into(), node: NodeId(3), import: 7, replace: true }));
+        assert_eq!(complete(&mut cluster).len(), 3);
+        cluster.state.recover(NodeId(1), lost, cluster.index);
+        complete(&mut cluster);
+        cluster.advance(2 * VOLUME_KEPT_MS);
+        assert_eq!((complete(&mut cluster), cluster.state.disk(2).map(|disk| disk.step)), (vec![], Some(Free)), "{lost:?}");
+    }
+}
+
+#[test]
+fn a_machine_without_device_names_does_not_count_for_its_zone() {
+    let mut cluster = running(&["a", "a"]);
+    let site = cluster.state.instances.get_mut(&operation(3)).and_then(|machine| machine.site.as_mut());
+    site.expect("the plan has recorded the zone").devices_used = DEVICES_MAX;
+    cluster.add(4);
+    machine_is(&mut cluster, 2, InstanceState::Terminated);
+    complete(&mut cluster);
+    assert_eq!(cluster.state.machines().filter(|machine| machine.parameters.get("zone").is_some_and(|zone| zone == "a")).count(), 1);
+}
+
+#[test]
+fn the_status_names_disks_that_a_service_uses_in_two_zones() {
+    let mut cluster = running(&["a", "b"]);
+    declare(&mut cluster, &["data"], &[("data", 10), ("more", 1)]);
+    cluster.apply(Command::Volume(VolumeChange::Import { name: "more".into(), node: NodeId(3), import: 7, replace: false }));
+    complete(&mut cluster);
+    cluster.apply(Command::Volume(VolumeChange::Restore { number: 2, replace: false, import: Some(7) }));
+    declare(&mut cluster, &["data", "more"], &[("data", 10), ("more", 1)]);
+    cluster.apply(Command::NodeDrain { node: NodeId(2), drain: true });
+    complete(&mut cluster);
+    assert_problem(&cluster, &["its services use data in zone a together with more in zone b"]);
+}

@@ -8,7 +8,7 @@ use crate::{
     logic::state::{DiskVolume, State, rough},
     model::{
         command::Command,
-        disk::{DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
+        disk::{DEVICES_MAX, DiskCall, DiskChange, DiskOrder, DiskStep, problem_subject},
         ids::NodeId,
         instance::{InstanceRecord, InstanceState, parameter},
         node::NodeState,
@@ -145,6 +145,10 @@ impl<'a> Group<'a> {
             return Ok(node);
         }
         let zone = self.disks.first().map_or("", |one| one.disk.zone.as_str());
+        if let Some(far) = self.disks.iter().find(|one| one.disk.zone != zone) {
+            let near = self.disks[0].name;
+            return Err(format!("its services use {near} in zone {zone} together with {} in zone {}", far.name, far.disk.zone));
+        }
         let is_near = |node: &NodeId| state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone);
         let mut near: Vec<NodeId> = state.nodes.keys().copied().filter(is_near).collect();
         near.sort_by_cached_key(|node| state.tasks.values().filter(|task| task.node == *node).count());
@@ -210,12 +214,15 @@ fn zones(state: &State) -> BTreeSet<&str> {
     state.disk_volumes().filter(|one| one.is_named).map(|one| one.disk.zone.as_str()).collect()
 }
 
-/// The machines in this zone that take tasks, or will after their start.
+/// The machines in this zone that take tasks and further disks, or will after their start.
 fn machines_in<'a>(state: &'a State, zone: &'a str) -> impl Iterator<Item = &'a InstanceRecord> {
     state.machines().filter(move |machine| {
         let is_there =
             machine.site.as_ref().map(|site| &site.zone).or(machine.parameters.get(parameter::ZONE)).is_some_and(|its| its == zone);
-        is_there && machine.node.and_then(|node| state.nodes.get(&node)).is_none_or(|node| node.state != NodeState::Lost && !node.drained)
+        let has_device = machine.site.as_ref().is_none_or(|site| site.devices_used < DEVICES_MAX);
+        is_there
+            && has_device
+            && machine.node.and_then(|node| state.nodes.get(&node)).is_none_or(|node| node.state != NodeState::Lost && !node.drained)
     })
 }
 

@@ -266,7 +266,6 @@ impl State {
             copied.max_by_key(|(_, copies)| copies.at_ms()).and_then(|(_, copies)| copies.node())
         };
         let lost = self.volumes().filter(move |(_, volume)| volume.node != node && !self.is_present(volume.node));
-        let lost = lost.filter(|(_, volume)| self.disk(volume.number).is_none());
         lost.filter(move |(_, volume)| newest(volume.number) == Some(node)).map(|(name, _)| name)
     }
 

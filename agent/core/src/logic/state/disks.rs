@@ -7,11 +7,11 @@ use super::{State, apply::Outcome, backups::reachable, events::bounded};
 use crate::model::{
     disk::{Attachment, DEVICES_MAX, DISKS_PER_NODE_MAX, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
     ids::{NodeId, OperationId},
-    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX, VOLUMES_PER_SERVICE_MAX},
+    limits::{EVENT_TEXT_BYTES_MAX, NAME_BYTES_MAX},
     project::Project,
     script::Declaration,
     service::ServiceSpec,
-    volume::VolumeRecord,
+    volume::{GivenUpVolume, VolumeRecord},
 };
 use std::collections::BTreeSet;
 
@@ -264,7 +264,18 @@ impl State {
     /// device names. The provider then reports where the disk really is.
     pub(super) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
-        sites.for_each(|site| site.devices_used += VOLUMES_PER_SERVICE_MAX as u32);
+        sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);
+        // The lost entries may also have completed an import, after which services wrote to the disk. So only a user may delete it.
+        let is_arriving = |new: &&GivenUpVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
+        for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
+            let (name, number) = (new.name.clone(), new.record.number);
+            self.event(
+                "volume.not_restored",
+                &name,
+                &format!("the cluster was recovered; {name}.{number} is incomplete or has newer data"),
+            );
+            self.volumes.get_or_insert_default().given_up.insert(number, GivenUpVolume { import: None, copy: None, stays: true, ..new });
+        }
         let all: Vec<(u64, u64)> = self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
         for (number, turn) in all {
             self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.turn = turn);

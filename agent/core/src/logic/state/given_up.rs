@@ -98,6 +98,13 @@ impl State {
             _ if self.disk(number).is_some() => {}
             _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
         }
+        if self.declared_disk(&name).is_some() && self.disk(number).is_none() {
+            let remedy = "remove `disk` from its declaration first";
+            return Outcome::refused(
+                "invalid",
+                format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),
+            );
+        }
         let present = self.volume(&name).map(|present| present.number);
         if present.is_some() {
             if !replace {
