@@ -188,7 +188,7 @@ impl Volumes {
 /// If an update stops this running task, returns the new image that the task's node must already have. Returns `None` if the task stops for
 /// another reason, or if its replacement is free to run on another node. `state` is the state after the leader has stopped the task.
 fn new_image(state: &State, number: TaskNumber) -> Option<String> {
-    let task = state.tasks.get(&number).filter(|task| task.seen.state == TaskState::Running)?;
+    let task = state.tasks.get(&number).filter(|task| task.seen.state == TaskState::Running && !state.is_lost(task.node))?;
     let others = state.tasks_of(&task.service).filter(|other| other.wanted && other.seen.state == TaskState::Running).count();
     // The task stops because the service has too many copies, so it gets no replacement.
     if state.services.get(&task.service).is_some_and(|service| others >= state.desired(service) as usize) {

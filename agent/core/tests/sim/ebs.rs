@@ -281,13 +281,15 @@ impl World {
         state.disk_volumes().find_map(|one| {
             let (number, disk) = (one.volume.number, one.disk);
             let has_node = state.machines().filter_map(|machine| machine.id.as_ref()).any(|id| self.zone_of(id) == disk.zone);
+            // A user can declare a service that uses disks in two zones. The status then says so.
+            let is_split = || state.used_together(one.name).iter().any(|name| state.disk_of(name).is_some_and(|far| far.zone != disk.zone));
             let is_at_rest = match disk.step {
                 DiskStep::Ready if one.is_named => {
                     disk.moves_to.is_none() && self.host_of(one.volume.node).is_some_and(|host| self.device_on(host, number).is_some())
                 }
                 // A restore whose copy is gone waits until it times out.
                 DiskStep::Ready => state.given_up_volumes().any(|new| new.record.number == number && new.import.is_some() && !new.is_over),
-                DiskStep::Free if one.is_named => !has_node,
+                DiskStep::Free if one.is_named => !has_node || is_split(),
                 DiskStep::Free => state.given_up_volumes().all(|old| old.record.number != number || !old.is_over || disk.id.is_none()),
                 _ => false,
             };

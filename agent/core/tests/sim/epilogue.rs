@@ -10,13 +10,17 @@
 use crate::{
     counts::Count,
     history::{LOOK_EVERY_MS, settle},
-    leases, loss, promotion, reach, returns, schedules,
+    leases, loss,
+    node::Machine,
+    promotion, reach, returns, schedules,
     services::Placement,
     world::{Event, World},
 };
+use disco_core::logic::replica::Replica;
 use disco_core::model::{
     command::Command,
     query::Op,
+    service::single_of,
     settings::{BelowMin, SettingsChange},
     task::TaskNumber,
 };
@@ -162,13 +166,23 @@ fn too_few_nodes(world: &mut World, below: BelowMin) {
     world.counts.add(if below == BelowMin::Stop { Count::StoppedBelowMin } else { Count::PausedBelowMin });
 }
 
+fn leader(world: &World) -> &Replica {
+    world.leader().and_then(|leader| world.replica(leader)).expect("a cluster at rest has a leader")
+}
+
+/// Whether the task is a single run (`disco run`), which may end at any time.
+fn is_single(world: &World, number: TaskNumber) -> bool {
+    leader(world).state().tasks.get(&number).is_some_and(|task| single_of(&task.service).is_some())
+}
+
 fn placement(world: &World) -> Placement {
-    let replica = world.leader().and_then(|leader| world.replica(leader)).expect("a cluster at rest has a leader");
-    world.placement(replica)
+    world.placement(leader(world)).into_iter().filter(|(number, ..)| !is_single(world, *number)).collect()
 }
 
 fn processes(world: &World) -> Processes {
-    world.machines.iter().map(|machine| machine.runtime.running.iter().map(|(number, pid)| (*number, *pid)).collect()).collect()
+    let lasts = |(number, _): &(TaskNumber, u32)| !is_single(world, *number);
+    let on = |machine: &Machine| machine.runtime.running.iter().map(|(number, pid)| (*number, *pid)).filter(lasts).collect();
+    world.machines.iter().map(on).collect()
 }
 
 /// The tasks that run and are not paused.

@@ -11,6 +11,7 @@ use crate::{
     counts::Count,
     history::{self, LOOK_EVERY_MS, settle},
     mutants::Mutant,
+    network::Endpoint,
     promotion::{manage, membership},
     world::{Event, World},
 };
@@ -291,12 +292,16 @@ fn is_harmless(world: &World, loss: &Loss, host: usize) -> bool {
     !loss.groups.iter().any(|group| has_majority(world, group, &old))
 }
 
-/// Checks that each removed node learns that it was removed, and stops.
+/// Checks that each removed node learns that it was removed, and stops. If the CA was replaced first, the node cannot learn that, because
+/// it no longer trusts any manager (`docs/membership.md`).
 fn check_removed_nodes_stop(world: &mut World) {
     let leader = world.leader().expect("a cluster at rest has a leader");
     let removed = world.replica(leader).expect("a leader runs").state().removed.clone();
     let end = world.now + TOLD_WITHIN_MS;
-    while let Some(host) = up(world).into_iter().find(|host| removed.contains(&world.machines[*host].identity.node)) {
+    let must_stop = |world: &World, host: usize| {
+        removed.contains(&world.machines[host].identity.node) && world.believe_each_other(Endpoint::Host(host), Endpoint::Host(leader))
+    };
+    while let Some(host) = up(world).into_iter().find(|host| must_stop(world, *host)) {
         assert!(world.now < end, "violation: n{host} was removed, but still runs");
         world.run_until(world.now + LOOK_EVERY_MS);
     }

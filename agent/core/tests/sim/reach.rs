@@ -55,12 +55,16 @@ impl World {
         }
     }
 
-    /// A worker that was off while all its managers were replaced cannot find the cluster. The status shows the worker as lost, and the user
+    /// A node that was off while all its managers were replaced cannot find the cluster. The status shows the node as lost, and the user
     /// gives it new seeds (`docs/membership.md`).
     pub fn give_seeds_to_stranded_nodes(&mut self) {
         let is_stranded = |host: usize| {
-            let seeds = &self.machines[host].identity.seeds;
-            self.replica(host).is_some() && self.consensus(host).is_none() && seeds.iter().all(|seed| self.host_at(&seed.address).is_none())
+            let Some(replica) = self.replica(host).filter(|replica| replica.consensus().is_none_or(|seat| !seat.is_leader())) else {
+                return false;
+            };
+            let seeds = self.machines[host].identity.seeds.iter().map(|seed| &seed.address);
+            let members = replica.state().nodes.values().filter(|_| replica.consensus().is_some()).map(|node| &node.address);
+            seeds.chain(members).all(|address| self.host_at(address).is_none_or(|there| there == host))
         };
         self.network.has_moved |= self.hosts().into_iter().any(is_stranded);
     }
