@@ -194,7 +194,7 @@ fn a_node_gets_no_voters_seat_because_of_the_size_that_it_reports() {
     let fifth = NodeRecord { memory: 1 << 30, joined_ms: 3, instance: None, ..node(5, READY, None) };
     play.state.nodes.insert(NodeId(5), fifth);
     play.observed.hear(NodeId(5), NOW.mono);
-    play.observed.tested(NodeId(5), node(5, READY, None).address, None, NOW.mono);
+    play.observed.tested(NodeId(5), Attempt { address: node(5, READY, None).address, obstacle: None, is_new: false }, NOW.mono);
     play.state.nodes.get_mut(&NodeId(3)).expect("node 3 exists").state = LOST;
     play.state.settings.replace_after_ms = None;
     let takes = |play: &Play, now: u64| {

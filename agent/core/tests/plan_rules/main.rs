@@ -11,7 +11,7 @@ mod volumes;
 
 use disco_core::logic::{
     clock::ClusterClock,
-    plan::{self, Call, Decision, Known, Observed, PlanInput},
+    plan::{self, Attempt, Call, Decision, Known, Observed, PlanInput},
     raft::{Change, Membership},
     state::State,
 };
@@ -99,7 +99,11 @@ fn play(nodes: &[(u64, NodeState, Option<u64>)], voters: &[u64], learners: &[u64
         state.instances.insert(operation, instance);
         if *node_state != NodeState::Lost {
             observed.hear(NodeId(*id), NOW.mono);
-            observed.tested(NodeId(*id), node(*id, *node_state, *member).address, None, NOW.mono);
+            observed.tested(
+                NodeId(*id),
+                Attempt { address: node(*id, *node_state, *member).address, obstacle: None, is_new: false },
+                NOW.mono,
+            );
         }
     }
     state.desired_nodes = nodes.len() as u32;

@@ -17,7 +17,11 @@ impl Play {
     fn hide_behind(&mut self, obstacle: Obstacle, id: u64, for_ms: u64) {
         for at in [NOW.mono - for_ms, NOW.mono - for_ms + 2_000, NOW.mono] {
             self.observed.hear(NodeId(id), at);
-            self.observed.tested(NodeId(id), format!("127.0.0.{id}:5080"), Some(obstacle), at);
+            self.observed.tested(
+                NodeId(id),
+                Attempt { address: format!("127.0.0.{id}:5080"), obstacle: Some(obstacle), is_new: false },
+                at,
+            );
         }
     }
 
@@ -34,7 +38,7 @@ fn a_node_gets_its_first_seat_only_after_the_leader_has_called_it() {
     play.observed.described(&[], &[], NOW.mono);
     play.observed.hear(NodeId(2), heard);
     assert_eq!(play.decide(), vec![Decision::Call(Call::Test { node: NodeId(2) })]);
-    play.observed.tested(NodeId(2), "127.0.0.2:5080".into(), None, NOW.mono);
+    play.observed.tested(NodeId(2), Attempt { address: "127.0.0.2:5080".into(), obstacle: None, is_new: false }, NOW.mono);
     assert_eq!(play.decide(), vec![seat]);
 }
 

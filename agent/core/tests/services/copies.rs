@@ -6,7 +6,7 @@ use crate::{
 };
 use disco_core::{
     logic::{
-        plan::{self, Call},
+        plan::{self, Attempt, Call},
         state::Outcome,
     },
     model::{
@@ -169,7 +169,11 @@ fn a_node_that_the_leader_cannot_call_gets_no_copies() {
     let mut cluster = with_db();
     cluster.advance(DAY_MS);
     for _ in 0..2 {
-        cluster.observed.tested(NodeId(2), "127.0.0.2:5080".into(), Some(Obstacle::NoConnection), cluster.now.mono);
+        cluster.observed.tested(
+            NodeId(2),
+            Attempt { address: "127.0.0.2:5080".into(), obstacle: Some(Obstacle::NoConnection), is_new: false },
+            cluster.now.mono,
+        );
     }
     cluster.plan();
     assert_eq!(cluster.state.repository(2).and_then(|copies| copies.node()), Some(NodeId(3)));

@@ -160,7 +160,7 @@ pub(super) fn must_end(input: &PlanInput) -> Option<NodeId> {
 }
 
 /// Whether all machines must end, `max_nodes` allows no launch until one of them has ended, and none can end because all have seats.
-pub(super) fn are_all_in_the_way(input: &PlanInput) -> bool {
+pub(super) fn seats_block_replacement(input: &PlanInput) -> bool {
     let (state, now) = (input.state, input.launches_counted_at());
     let has_seat =
         |i: &InstanceRecord| i.node.and_then(|node| state.nodes.get(&node)?.member).is_some_and(|m| input.membership.contains(m));

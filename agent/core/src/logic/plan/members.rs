@@ -147,7 +147,7 @@ fn choose<'a>(input: &PlanInput<'a>, request: Request) -> Chosen<'a> {
         };
         ranked.push((rank, node));
     }
-    if ranked.is_empty() && machines::are_all_in_the_way(input) {
+    if ranked.is_empty() && machines::seats_block_replacement(input) {
         // The leader remains as the only voter, so that the other machines can end and make room for a new one.
         ranked.extend(input.state.nodes.get(&input.me).map(|leader| (2, leader)));
     }

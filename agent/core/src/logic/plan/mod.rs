@@ -44,7 +44,7 @@ pub use disks::DISK_SLOW_MS;
 pub use members::can_change_role;
 pub use observed::{CallKey, Found, Known, Observed};
 pub use reach::unreachable;
-pub use reached::Reach;
+pub use reached::{Attempt, Reach};
 pub use services::{TASKS_MOVE_AFTER_MS, Unplaced, unplaced};
 pub use upgrade::{kinds_known, kinds_to_allow, note as upgrade_note};
 pub use users::{note as users_note, user_changes};

@@ -3,15 +3,15 @@
 //!
 //! A new leader starts without this data on purpose, and makes its own observations.
 
+use super::reached::{Attempt, Reach};
 use crate::{
     logic::{
-        plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, reached::Reach, tries::Tries},
+        plan::{attachment::Attachment, disk_calls::DiskCalls, dns_records::DnsRecords, launches::Launches, tries::Tries},
         state::State,
     },
     model::{
         ids::{MemberId, NodeId, OperationId},
         instance::{InstanceSeen, InstanceState},
-        io::Obstacle,
         limits::{CLAIM_WAITS_MS, COPY_MS_MAX, LAUNCH_WAIT_MS_MAX},
         node::TaskUsers,
         service::Rollout,
@@ -179,8 +179,8 @@ impl Observed {
     }
 
     /// Records whether the node could be called at this address.
-    pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, now: u64) {
-        self.reach.tested(node, address, obstacle, self.heard_at(node), now);
+    pub fn tested(&mut self, node: NodeId, attempt: Attempt, now: u64) {
+        self.reach.tested(node, attempt, self.heard_at(node), now);
     }
 
     /// Records whether the node can connect to this leader at the address that the leader advertises.

@@ -1,7 +1,7 @@
 //! Remembers which nodes the leader can connect to, and which nodes can connect to the leader's advertised address.
 //!
 //! An attempt to connect also fails if the node has just stopped. So a failure counts only if the node sent a message shortly before.
-//! A node is considered unreachable only after the second failure that counts.
+//! A node is considered unreachable only after the second failure that counts, unless it has just joined.
 
 use crate::{
     logic::state::State,
@@ -41,9 +41,20 @@ struct Known {
     is_doubted: bool,
 }
 
+/// The result of an attempt to connect to a node.
+#[derive(Clone, Debug)]
+pub struct Attempt {
+    pub address: String,
+    /// `None`: the attempt has succeeded.
+    pub obstacle: Option<Obstacle>,
+    /// Whether the node has just joined. One failure is then enough, so that the status never shows such a node as healthy.
+    pub is_new: bool,
+}
+
 impl Reach {
     /// Records the result of an attempt. `heard_at`: when the node last sent a message.
-    pub fn tested(&mut self, node: NodeId, address: String, obstacle: Option<Obstacle>, heard_at: u64, now: u64) {
+    pub fn tested(&mut self, node: NodeId, attempt: Attempt, heard_at: u64, now: u64) {
+        let Attempt { address, obstacle, is_new } = attempt;
         let new =
             || Known { address: address.clone(), tested_at: now, is_reached: false, failed_since: None, obstacle: None, is_doubted: false };
         let known = self.known.entry(node).or_insert_with(new);
@@ -56,7 +67,7 @@ impl Reach {
             // The node may have stopped.
             Some(_) if heard_at + ALIVE_WITHIN_MS < now => (known.failed_since, known.obstacle) = (None, None),
             Some(obstacle) => {
-                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() {
+                if known.failed_since.replace(known.failed_since.unwrap_or(now)).is_some() || is_new {
                     (known.is_reached, known.obstacle) = (false, Some(obstacle));
                 }
             }
@@ -115,21 +126,25 @@ mod tests {
 
     const NODE: NodeId = NodeId(2);
 
+    fn attempt(obstacle: Option<Obstacle>) -> Attempt {
+        Attempt { address: "a:1".into(), obstacle, is_new: false }
+    }
+
     fn failures(reach: &mut Reach, times: &[(u64, u64)]) {
         for (now, heard_at) in times {
-            reach.tested(NODE, "a:1".into(), Some(Obstacle::NoConnection), *heard_at, *now);
+            reach.tested(NODE, attempt(Some(Obstacle::NoConnection)), *heard_at, *now);
         }
     }
 
     #[test]
     fn a_node_counts_as_unreachable_only_after_two_failures() {
         let mut reach = Reach::default();
-        reach.tested(NODE, "a:1".into(), None, 0, 0);
+        reach.tested(NODE, attempt(None), 0, 0);
         failures(&mut reach, &[(10_000, 9_500)]);
         assert!(reach.is_reached(NODE));
         failures(&mut reach, &[(12_000, 11_500)]);
         assert!(!reach.is_reached(NODE));
-        reach.tested(NODE, "a:1".into(), None, 13_000, 14_000);
+        reach.tested(NODE, attempt(None), 13_000, 14_000);
         assert!(reach.is_reached(NODE));
     }
 
@@ -141,9 +156,16 @@ mod tests {
     }
 
     #[test]
+    fn a_new_node_counts_as_unreachable_after_one_failure() {
+        let mut reach = Reach::default();
+        reach.tested(NODE, Attempt { is_new: true, ..attempt(Some(Obstacle::NoConnection)) }, 9_990, 10_000);
+        assert_eq!(reach.known[&NODE].obstacle, Some(Obstacle::NoConnection));
+    }
+
+    #[test]
     fn a_node_that_has_stopped_does_not_count_as_unreachable() {
         let mut reach = Reach::default();
-        reach.tested(NODE, "a:1".into(), None, 0, 0);
+        reach.tested(NODE, attempt(None), 0, 0);
         failures(&mut reach, &[(10_000, 9_000), (12_000, 9_000), (14_000, 9_000), (16_000, 15_900)]);
         assert!(reach.is_reached(NODE), "a node that has just returned should still count as reached");
     }

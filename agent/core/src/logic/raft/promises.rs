@@ -117,10 +117,14 @@ impl Consensus {
     /// leader.
     fn tell_term(&mut self, request: &Message) {
         if request.get_msg_type() == MessageType::MsgRequestPreVote && self.supported != Supported::NONE {
-            let mut rejection = Message { to: request.from, from: self.member.0, term: self.term(), reject: true, ..Message::default() };
-            rejection.set_msg_type(MessageType::MsgRequestPreVoteResponse);
-            self.node.raft.msgs.push(rejection);
+            self.reject(MessageType::MsgRequestPreVoteResponse, request.from, self.term(), &[]);
         }
+    }
+
+    fn reject(&mut self, kind: MessageType, to: u64, term: u64, context: &[u8]) {
+        let mut rejection = Message { to, from: self.member.0, term, reject: true, context: context.to_vec(), ..Message::default() };
+        rejection.set_msg_type(kind);
+        self.node.raft.msgs.push(rejection);
     }
 
     /// Ignores the commit index in a heartbeat if this member's log may differ from the leader's log, and asks the leader to probe again.
@@ -137,11 +141,7 @@ impl Consensus {
         if is_missing {
             self.forgetful = Some(self.member);
         }
-        let context = if is_missing { FORGOTTEN } else { UNSURE }.to_vec();
-        let (to, from, term) = (heartbeat.from, self.member.0, heartbeat.term);
-        let mut rejection = Message { to, from, term, reject: true, context, ..Message::default() };
-        rejection.set_msg_type(MessageType::MsgAppendResponse);
-        self.node.raft.msgs.push(rejection);
+        self.reject(MessageType::MsgAppendResponse, heartbeat.from, heartbeat.term, if is_missing { FORGOTTEN } else { UNSURE });
     }
 
     /// Forgets what a member has acknowledged, as a new leader does. This is safe even if the rejection is outdated.

@@ -7,7 +7,7 @@
 
 use super::Replica;
 use crate::{
-    logic::plan::CallKey,
+    logic::plan::{Attempt, CallKey},
     model::{
         ids::NodeId,
         io::Obstacle,
@@ -27,12 +27,7 @@ impl Replica {
         let is_new = self.state.nodes.get(&node).is_some_and(|node| node.member.is_none() && stamp_ms < node.joined_ms + NEW_NODE_MS);
         let Some(leading) = &mut self.leading else { return };
         if leading.observed.end_key(CallKey::Test(node)) {
-            // Normally it takes two failures to mark a node as unreachable. Count the failure of a new node twice, so that the status does
-            // not show the node as healthy until the next attempt.
-            if is_new && obstacle.is_some() {
-                leading.observed.tested(node, address.clone(), obstacle, self.now.mono);
-            }
-            leading.observed.tested(node, address, obstacle, self.now.mono);
+            leading.observed.tested(node, Attempt { address, obstacle, is_new }, self.now.mono);
             self.plan_soon();
             if self.is_hidden(node) != was_hidden {
                 // This node may have to start or stop relaying between hidden nodes.
