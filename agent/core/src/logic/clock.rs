@@ -9,12 +9,15 @@
 //!   zero when the process restarts.
 
 use super::state::SetBack;
+use crate::model::limits::CLOCK_TOLERANCE_MS;
 use heapless::Vec;
 
 /// Entries that are applied within this time of each other share one mark.
 const MARK_EVERY_MS: u64 = 250;
 /// With this many marks, times within the last day are measured with an error of about 10% or `MARK_EVERY_MS`, whichever is larger.
 const MARKS_MAX: usize = 128;
+/// For this long after the time was set back, a message with the earlier time may still arrive.
+const MESSAGE_LATE_MS: u64 = 60_000;
 
 /// A log entry, its stamp, and when this process applied it.
 #[derive(Clone, Copy, Debug)]
@@ -30,12 +33,14 @@ pub struct ClusterClock {
     reference: (u64, u64),
     /// Oldest first. The first mark records the start of the process, and the last mark records the newest entry.
     marks: Vec<Mark, MARKS_MAX>,
+    /// The monotonic time at which this process last learned that the cluster's time was set back.
+    set_back_at: Option<u64>,
 }
 
 impl ClusterClock {
     /// Starts to measure at the monotonic time `mono`. `index` and `stamp_ms` are the log index and the stamp of the newest applied entry.
     pub fn new(index: u64, stamp_ms: u64, mono: u64) -> ClusterClock {
-        ClusterClock { reference: (stamp_ms, mono), marks: [Mark { index, stamp_ms, mono }].into_iter().collect() }
+        ClusterClock { reference: (stamp_ms, mono), marks: [Mark { index, stamp_ms, mono }].into_iter().collect(), set_back_at: None }
     }
 
     /// The cluster's time.
@@ -88,7 +93,7 @@ impl ClusterClock {
     pub fn restored(&mut self, index: u64, stamp_ms: u64, mono: u64) {
         if stamp_ms < self.newest().stamp_ms {
             // The cluster's time was set back since the last mark, and this process does not know when that happened.
-            *self = ClusterClock::new(index, stamp_ms, mono);
+            *self = ClusterClock { set_back_at: Some(mono), ..ClusterClock::new(index, stamp_ms, mono) };
         } else {
             self.applied(index, stamp_ms, mono);
         }
@@ -101,14 +106,18 @@ impl ClusterClock {
         }
     }
 
-    /// Sets this clock to the time that the leader sent a moment ago.
+    /// Sets this clock to the time that the leader sent a moment ago. Ignores a jump ahead just after the time was set back, because the
+    /// message may be from before that. If the jump is real, the stamp of the next entry brings it.
     pub fn follow(&mut self, time_ms: u64, mono: u64) {
-        self.reference = (time_ms.max(self.newest().stamp_ms), mono);
+        let may_be_late = self.set_back_at.is_some_and(|at| mono < at + MESSAGE_LATE_MS);
+        if !may_be_late || time_ms <= self.reading(mono) + CLOCK_TOLERANCE_MS {
+            self.reference = (time_ms.max(self.newest().stamp_ms), mono);
+        }
     }
 
     pub fn set_back(&mut self, by: SetBack, mono: u64) {
         self.marks.iter_mut().for_each(|mark| by.correct(&mut mark.stamp_ms));
-        self.reference = (by.to, mono);
+        (self.reference, self.set_back_at) = ((by.to, mono), Some(mono));
     }
 
     fn newest(&self) -> Mark {
@@ -147,6 +156,16 @@ mod tests {
         assert_eq!(clock.waited_ms(0, 3_050), 3_000, "waiting must not be counted from before the process started");
         clock.set_back(SetBack { from: 3_000 + HOUR, to: 3_000 }, 3_050);
         assert_eq!((clock.reading(4_050), clock.waited_ms(2_000, 4_050)), (4_000, 2_000));
+    }
+
+    #[test]
+    fn a_late_message_does_not_undo_a_set_back() {
+        let mut clock = ClusterClock::new(1, HOUR, 0);
+        clock.set_back(SetBack { from: HOUR, to: 5_000 }, 0);
+        clock.follow(HOUR, 100);
+        assert_eq!(clock.reading(100), 5_100);
+        clock.follow(2 * HOUR, MESSAGE_LATE_MS);
+        assert_eq!(clock.reading(MESSAGE_LATE_MS), 2 * HOUR);
     }
 
     #[test]

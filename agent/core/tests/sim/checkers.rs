@@ -26,6 +26,8 @@ pub struct Checkers {
     admitted: BTreeMap<String, (u32, BTreeMap<Vec<u8>, u64>)>,
     /// True if the cluster has set its time back. That also changes the time stamps of admissions, so they may differ from earlier replies.
     pub time_went_back: bool,
+    /// The leader's applied index when `World::missing` last looked.
+    pub applied_at_last_look: u64,
     /// The machine on which each task was first started.
     tasks: BTreeMap<u64, usize>,
     /// For each service that `disco run` created, its only task.

@@ -162,8 +162,12 @@ impl World {
         if let Some(missing) = self.missing_upgrade(leader) {
             return Some(missing);
         }
+        let applied = self.replica(leader).expect("a leader runs").applied();
+        let applied_before = std::mem::replace(&mut self.checkers.applied_at_last_look, applied);
+        // While clients write, the members may be an entry behind the leader at every look.
+        let wanted = if self.workload.closing { applied } else { applied_before.min(applied) };
         let replica = self.replica(leader).expect("a leader runs");
-        if let Some(missing) = self.missing_in(replica).or_else(|| self.missing_on_machines(replica)) {
+        if let Some(missing) = self.missing_in(replica).or_else(|| self.missing_on_machines(replica, wanted)) {
             return Some(missing);
         }
         if let Some(missing) = self.missing_certificates(leader).or_else(|| self.missing_time(leader)) {
@@ -223,7 +227,8 @@ impl World {
         (live.len() != launched).then(|| format!("{} instances recorded, {launched} are nodes", live.len()))
     }
 
-    fn missing_on_machines(&self, replica: &Replica) -> Option<String> {
+    /// `wanted`: the log index that every member must have applied.
+    fn missing_on_machines(&self, replica: &Replica, wanted: u64) -> Option<String> {
         if let Some(host) = self.machines.iter().position(|machine| matches!(machine.process, Some(Process::Joining { .. }))) {
             return Some(format!("n{host} still asks to join"));
         }
@@ -243,7 +248,7 @@ impl World {
             if seat != node.member {
                 return Some(format!("n{host} has the seat {seat:?}, not {:?}", node.member));
             }
-            if seat.is_some() && !self.is_hidden(node.id) && there.applied() != replica.applied() {
+            if seat.is_some() && !self.is_hidden(node.id) && !(wanted..=replica.applied()).contains(&there.applied()) {
                 return Some(format!("n{host} has applied {} of {}", there.applied(), replica.applied()));
             }
         }
