@@ -5,13 +5,16 @@ mod samples;
 
 use crate::world::World;
 use disco_core::model::{
-    authority::NextKeys,
+    admin::AdminAccess,
+    authority::{Authorities, NextKeys},
     command::Command,
     ids::NodeId,
+    io::Input,
     node::Role,
     project::Project,
-    query::{Answer, Op, Principal},
+    query::{Answer, Op, Peer, Principal},
     secret::SecretValue,
+    task::Orders,
 };
 
 /// The commands that administrators may send. The next two lists are for scripts and for deploy certificates. A command that is missing
@@ -136,4 +139,26 @@ fn only_administrators_may_send_requests_that_the_leader_turns_into_commands() {
             assert!(is_denied(&sender, &op), "{sender:?} {op:?}");
         }
     }
+}
+
+#[test]
+fn a_member_that_is_behind_admits_the_administrators_of_the_newest_answer() {
+    let mut world = World::new();
+    let (own, applied) = (world.authorities.clone(), world.replica.applied());
+    let newer = Authorities { admins: Some(AdminAccess { unlisted: true, ..AdminAccess::default() }), ..own.clone() };
+    assert_ne!(own, newer);
+    let answer = |index: u64, authorities: &Authorities| Input::ReportAnswered {
+        leader: Some((NodeId(2), "127.0.0.2:5080".into())),
+        managers: vec![Peer { node: NodeId(2), address: "127.0.0.2:5080".into(), public_key: vec![2; 32] }],
+        removed: vec![],
+        orders: Orders { index, ..Orders::default() },
+        authorities: authorities.clone(),
+        leave_seat: None,
+    };
+    world.input(answer(applied - 1, &newer));
+    assert_eq!(world.authorities, own, "the member's own state is newer");
+    world.input(answer(applied + 90, &newer));
+    assert_eq!(world.authorities, newer);
+    world.input(answer(applied + 50, &own));
+    assert_eq!(world.authorities, newer, "a late answer must change nothing");
 }

@@ -1,8 +1,9 @@
 //! A cluster of one node without a daemon. This file passes inputs to the replica and carries out its effects, as
 //! `agent/src/daemon/pump.rs` does in the daemon. The disk, the running tasks and the script's calls exist only in memory.
 
-use disco_core::logic::replica::{Config, Genesis, Replica, Timings};
+use disco_core::model::authority::Authorities;
 use disco_core::model::{
+    authority::Authorities,
     certificate::{CertificateAuthority, CertificateCall},
     command::Command,
     container::Image,
@@ -57,6 +58,8 @@ pub struct World {
     pub assignment: Option<Orders>,
     /// The managers that the node's last report was addressed to, in the order in which they would be tried.
     pub tried: Vec<ManagerAddress>,
+    /// The CAs and administrators that the drivers must accept.
+    pub authorities: Authorities,
 }
 
 pub fn config(originate: bool) -> Config {
@@ -129,6 +132,7 @@ impl World {
             uploads: Vec::new(),
             assignment,
             tried: Vec::new(),
+            authorities: Authorities::default(),
         };
         world.drain();
         for number in world.running.keys().copied().collect::<Vec<_>>() {
@@ -172,6 +176,7 @@ impl World {
                 }
                 Effect::Assignment(orders) => self.assignment = Some(orders),
                 Effect::Report { try_in_order, .. } => self.tried = try_in_order,
+                Effect::Changed { access: Some(access), .. } => self.authorities = access.authorities.clone(),
                 Effect::Images(images) => self.images = images,
                 Effect::Certify { id, call } => {
                     let other = self.certificate_call.replace((id, call));

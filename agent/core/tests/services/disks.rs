@@ -307,10 +307,12 @@ fn data_on_a_node_is_not_restored_under_a_name_that_declares_a_disk() {
     declare(&mut cluster, &[], &[]);
     complete(&mut cluster);
     assert_eq!(cluster.apply(Command::Volume(VolumeChange::Remove { name: "plain".into(), used: true })), Outcome::Done);
-    assert_eq!(declare(&mut cluster, &[], &[("plain", 1)]), Outcome::Done);
+    assert_eq!(declare(&mut cluster, &["plain"], &[("plain", 1)]), Outcome::Done);
+    complete(&mut cluster);
+    assert!(cluster.state.disk_of("plain").is_some());
     let restore = || Command::Volume(VolumeChange::Restore { number: 2, replace: true, import: None });
-    assert_refused(cluster.apply(restore()), "remove `disk` from its declaration first");
-    declare(&mut cluster, &[], &[]);
+    assert_refused(cluster.apply(restore()), "remove `disk` and the volume's services");
+    assert_eq!(declare(&mut cluster, &[], &[]), Outcome::Done);
     assert_eq!(cluster.apply(restore()), Outcome::Done);
 }
 

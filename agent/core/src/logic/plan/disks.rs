@@ -145,10 +145,6 @@ impl<'a> Group<'a> {
             return Ok(node);
         }
         let zone = self.disks.first().map_or("", |one| one.disk.zone.as_str());
-        if let Some(far) = self.disks.iter().find(|one| one.disk.zone != zone) {
-            let near = self.disks[0].name;
-            return Err(format!("its services use {near} in zone {zone} together with {} in zone {}", far.name, far.disk.zone));
-        }
         let is_near = |node: &NodeId| state.takes_tasks(&state.nodes[node]) && state.disk_zone(*node) == Some(zone);
         let mut near: Vec<NodeId> = state.nodes.keys().copied().filter(is_near).collect();
         near.sort_by_cached_key(|node| state.tasks.values().filter(|task| task.node == *node).count());
@@ -163,6 +159,12 @@ impl<'a> Group<'a> {
             }
         }
         Err(why)
+    }
+
+    /// Two of the disks that are in different zones. No node can then have them all.
+    fn in_two_zones(&self) -> Option<[DiskVolume<'a>; 2]> {
+        let first = *self.disks.first()?;
+        Some([first, *self.disks.iter().find(|other| other.disk.zone != first.disk.zone)?])
     }
 
     /// Checks that all disks can be on the node. `needs_room`: also check that their services can run there.
@@ -251,10 +253,9 @@ pub(super) fn is_last_in_zone(state: &State, machine: &InstanceRecord, ending: &
     let is_other =
         |other: &InstanceRecord| other.operation != machine.operation && ending.iter().all(|ends| ends.operation != other.operation);
     let is_lost = machine.node.is_some_and(|node| state.is_lost(node));
-    machine
-        .site
-        .as_ref()
-        .is_some_and(|site| !is_lost && zones(state).contains(site.zone.as_str()) && !machines_in(state, &site.zone).any(is_other))
+    let has_disk = || state.disk_volumes().any(|one| one.disk.step.is_held() && Some(one.volume.node) == machine.node);
+    let site = machine.site.as_ref().filter(|site| site.devices_used < DEVICES_MAX || has_disk());
+    site.is_some_and(|site| !is_lost && zones(state).contains(site.zone.as_str()) && !machines_in(state, &site.zone).any(is_other))
 }
 
 pub(super) fn problems(input: &PlanInput, problems: &mut Vec<Problem>) {
@@ -281,8 +282,13 @@ fn problem(input: &PlanInput, one: DiskVolume) -> Option<String> {
     let needs_node =
         disk.step == DiskStep::Free || (disk.step.is_held() && !state.nodes.get(&node).is_some_and(|node| state.takes_tasks(node)));
     if one.is_named && needs_node {
-        let why = Group::of(input, one.name).home().err()?;
+        let group = Group::of(input, one.name);
+        let why = group.home().err()?;
         let copy = format!("`disco volume restore {} --to NODE` restores the newest copy in another zone", one.name);
+        if let Some(pair) = group.in_two_zones() {
+            let [near, far] = pair.map(|one| format!("{} in zone {}", one.name, one.disk.zone));
+            return Some(format!("has no node to go to: its services use {near} together with {far}; {copy}"));
+        }
         return Some(format!("has no node to go to: {why}; `disco scale {}` adds a machine, and {copy}", state.desired_nodes + 1));
     }
     let obstacle = input.observed.disks.obstacle(one.volume.number, disk.turn);

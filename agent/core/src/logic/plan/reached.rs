@@ -47,7 +47,8 @@ pub struct Attempt {
     pub address: String,
     /// `None`: the attempt has succeeded.
     pub obstacle: Option<Obstacle>,
-    /// Whether the node has just joined. One failure is then enough, so that the status never shows such a node as healthy.
+    /// Whether the node has just joined. One failure is then enough; otherwise the status would show the node as healthy until the
+    /// second attempt.
     pub is_new: bool,
 }
 

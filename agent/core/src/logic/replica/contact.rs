@@ -136,7 +136,7 @@ impl Contact {
 
     fn learn(&mut self, managers: Vec<Peer>, removed: Vec<NodeId>, authorities: Authorities, index: u64) {
         (self.managers, self.removed) = (managers, removed);
-        if authorities.version >= self.authorities.version {
+        if (authorities.version, index) >= (self.authorities.version, self.authorities_at) {
             (self.authorities, self.authorities_at) = (authorities, index);
         }
     }

@@ -77,6 +77,9 @@ impl Replica {
     pub(super) fn handle_notified(&mut self, id: u64, outcome: Result<(), String>) {
         let now = self.now.mono;
         if let Ok(number) = u32::try_from(id) {
+            if let Err(why) = &outcome {
+                self.log(Level::Warn, format!("cannot post whether this manager has a leader: {why}"));
+            }
             return self.outage.notices.answered(number, outcome, now);
         }
         let Some(leading) = self.leading.as_mut().filter(|leading| leading.has_made(id)) else { return };

@@ -3,7 +3,7 @@
 //! A node gets the order for a task only while all disks of the task are `Ready`, and the change that ends that step also stops the
 //! disk's tasks. A disk does not keep its node in the cluster, because it outlives the machine.
 
-use super::{State, apply::Outcome, backups::reachable, events::bounded};
+use super::{State, apply::Outcome, backups::reachable, events::bounded, volumes::Volumes};
 use crate::model::{
     disk::{Attachment, DEVICES_MAX, DISKS_PER_NODE_MAX, DiskChange, DiskRecord, DiskSite, DiskStep, device_name},
     ids::{NodeId, OperationId},
@@ -59,6 +59,12 @@ impl State {
     /// The disk size in GiB that cluster.js declares for the volume with this full name; `None`: it declares no disk.
     pub fn declared_disk(&self, name: &str) -> Option<u32> {
         self.backups_of(name)?.disks.get(name).copied()
+    }
+
+    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is none.
+    pub fn largest_disk(&self) -> u32 {
+        let declared = self.projects().filter_map(|project| self.script_of(project)?.backups.as_ref()?.disks.values().copied().max());
+        declared.chain(self.disk_volumes().map(|one| one.disk.gib)).max().unwrap_or(0)
     }
 
     /// Whether any project declares a disk, or any volume has one.
@@ -265,7 +271,7 @@ impl State {
     pub(super) fn recover_disks(&mut self, jump: u64) {
         let sites = self.instances.values_mut().filter_map(|instance| instance.site.as_mut());
         sites.for_each(|site| site.devices_used += DISKS_PER_NODE_MAX as u32);
-        // The lost entries may also have completed an import, after which services wrote to the disk. So only a user may delete it.
+        // The lost entries may also have completed an import, after which services wrote to the disk.
         let is_arriving = |new: &&GivenUpVolume| new.import.is_some() && !new.is_over && self.disk(new.record.number).is_some();
         for new in self.given_up_volumes().filter(is_arriving).cloned().collect::<Vec<_>>() {
             let (name, number) = (new.name.clone(), new.record.number);
@@ -274,8 +280,11 @@ impl State {
                 &name,
                 &format!("the cluster was recovered; {name}.{number} is incomplete or has newer data"),
             );
-            self.volumes.get_or_insert_default().given_up.insert(number, GivenUpVolume { import: None, copy: None, stays: true, ..new });
+            self.volumes.get_or_insert_default().given_up.insert(number, GivenUpVolume { import: None, copy: None, ..new });
         }
+        // The lost entries may have restored a given-up volume, too. So only a user may delete any of these disks.
+        let Volumes { given_up, disks, .. } = self.volumes.get_or_insert_default();
+        given_up.iter_mut().for_each(|(number, old)| old.stays |= disks.contains_key(number));
         let all: Vec<(u64, u64)> = self.disk_volumes().map(|one| (one.volume.number, one.disk.turn + jump)).collect();
         for (number, turn) in all {
             self.volumes.get_or_insert_default().disks.entry(number).and_modify(|disk| disk.turn = turn);

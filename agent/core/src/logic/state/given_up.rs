@@ -99,7 +99,7 @@ impl State {
             _ => return Outcome::refused("stale", format!("the node of volume {name} leaves the cluster")),
         }
         if self.declared_disk(&name).is_some() && self.disk(number).is_none() {
-            let remedy = "remove `disk` from its declaration first";
+            let remedy = "remove `disk` and the volume's services from cluster.js, apply, and restore again";
             return Outcome::refused(
                 "invalid",
                 format!("this data of volume {name} is on a node, but the volume now has a `disk`: {remedy}"),

@@ -18,12 +18,6 @@ impl State {
         names.filter_map(|name| Some((name.to_owned(), self.size_of(name)?))).collect()
     }
 
-    /// The size in GiB of the largest disk that a volume has or a project declares; 0: there is none.
-    pub fn largest_disk(&self) -> u32 {
-        let declared = self.projects().filter_map(|project| self.script_of(project)?.backups.as_ref()?.disks.values().copied().max());
-        declared.chain(self.disk_volumes().map(|one| one.disk.gib)).max().unwrap_or(0)
-    }
-
     /// Replaces the tasks whose volumes were resized. Finished jobs do not run again. `before` is the result of `volume_sizes`
     /// from before the change.
     pub(super) fn replace_resized(&mut self, before: &BTreeMap<String, u64>) {

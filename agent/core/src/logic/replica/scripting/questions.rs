@@ -128,7 +128,9 @@ impl Replica {
     fn check_adds_no_disk(&self, declared: &Declaration) -> Result<(), String> {
         let known = |name: &str| self.state.declared_disk(name).max(self.state.disk_of(name).map(|disk| disk.gib));
         match declared.backups.iter().flat_map(|all| &all.disks).find(|(name, gib)| Some(**gib) > known(name)) {
-            Some((name, _)) => Err(format!("volume `{name}`: a deploy certificate may not add a `disk`; an administrator must apply it")),
+            Some((name, _)) => {
+                Err(format!("volume `{name}`: a deploy certificate may not add a `disk` or enlarge one; ask an administrator"))
+            }
             None => Ok(()),
         }
     }
