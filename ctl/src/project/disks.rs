@@ -9,6 +9,8 @@ use proto::v1;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     Plan,
+    /// Like `Plan`, but only a limit that is too small counts as a change.
+    Check,
     Apply,
 }
 
@@ -17,6 +19,15 @@ pub enum Mode {
 pub fn permit(site: Result<&dyn Site, Failure>, context: &Context, wanted: v1::WantedDisks, say: impl FnOnce(String)) {
     match site.and_then(|site| site.permit_disks(context, wanted, Mode::Apply)) {
         Ok(Some(change)) => say(format!("the {} now {}", change.subject, change.detail)),
+        Ok(None) => {}
+        Err(failure) => say(format!("warning: {}", failure.in_one_line())),
+    }
+}
+
+/// Changes nothing. Warns with `say` if the nodes may not create these disks.
+pub fn check(site: Result<&dyn Site, Failure>, context: &Context, wanted: v1::WantedDisks, say: impl FnOnce(String)) {
+    match site.and_then(|site| site.permit_disks(context, wanted, Mode::Check)) {
+        Ok(Some(_)) => say(format!("warning: the nodes may not create disks of {} GiB until you run `disco apply`", wanted.largest_gib)),
         Ok(None) => {}
         Err(failure) => say(format!("warning: {}", failure.in_one_line())),
     }

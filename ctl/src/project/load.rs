@@ -34,8 +34,10 @@ pub async fn run(folder: &mut Folder, modules: &Modules) -> Result<(), Failure> 
     }
     let known = runs_modules && pushed.as_deref() == Some(modules.digest().as_str());
     if !known {
+        // The leader's word is not enough, because a compromised leader may claim that the cluster has no modules.
+        let is_first = pushed.is_none() && !folder.has_taken_over() && !has_modules(&status);
         folder.begin(STEP)?;
-        let outcome = push(folder, &project, modules).await;
+        let outcome = push(folder, &project, modules, is_first).await;
         folder.end(STEP, outcome, |version| version.to_string())?;
     }
     let loaded = wait(folder, &project, modules, !known).await;
@@ -59,23 +61,32 @@ pub async fn send_local(folder: &mut Folder, project: &Project, modules: &mut Mo
     Ok(())
 }
 
+/// Whether any project has sent modules to the cluster.
+fn has_modules(status: &v1::Status) -> bool {
+    status.script_version != 0 || status.projects.iter().any(|project| project.version != 0)
+}
+
 /// Lets the nodes create the disks that the modules declare. The modules declare none unless they contain the word `disk`.
-async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<(), Failure> {
+///
+/// The leader names the size, and a bootstrap shows no plan. So this changes the role only for the cluster's first modules (`is_first`):
+/// until then, nobody else's script has run on the leader.
+async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<(), Failure> {
     if !modules.texts.values().any(|text| text.contains("disk")) {
         return Ok(());
     }
     let planned = folder.cluster_client()?.plan(modules.request(project)).await;
     let planned = planned.map_err(|e| e.failure("the cluster cannot run cluster.js"))?;
     if let Some(wanted) = planned.disks.filter(|_| planned.error.is_empty()) {
-        disks::permit(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
+        let permit_or_check = if is_first { disks::permit } else { disks::check };
+        permit_or_check(folder.kind(), &folder.context, wanted, |line| folder.progress.line(line));
     }
     Ok(())
 }
 
-async fn push(folder: &mut Folder, project: &Project, modules: &Modules) -> Result<u64, Failure> {
+async fn push(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<u64, Failure> {
     let mut modules = modules.clone();
     send_local(folder, project, &mut modules).await?;
-    permit_disks(folder, project, &modules).await?;
+    permit_disks(folder, project, &modules, is_first).await?;
     set_secrets(folder.cluster_client()?, project, &modules).await?;
     let put = Change::ModulesPut(v1::ModulesPut { files: modules.files() });
     let reply = folder.cluster_client()?.change(project, put).await.map_err(|e| e.failure("the cluster does not accept cluster.js"))?;

@@ -22,14 +22,17 @@ export function configure(cluster) {
 }
 "#;
 
-/// Whether AWS refuses to create a disk of this size for the nodes' role.
+/// Whether AWS refuses to create a disk of this size for the nodes' role. If AWS allows it, the disk stays until `disco destroy`.
 fn is_denied(cloud: &Cloud, project: &Project, gib: u32) -> bool {
     let file = |name: &str| serde_json::from_str::<Value>(&project.read(name)).expect("the file is JSON");
     let node = cloud.client_of_role(file(".disco/aws.json")["parameters"]["instance_profile"].as_str().expect("the nodes have a role"));
     let cluster = file(".disco/cluster.json")["id"].as_str().expect("the cluster has an id").to_owned();
     let tags = [("disco:cluster-id".to_owned(), cluster), ("disco:volume".into(), "99".into())].into();
-    let made = node.create_volume("eu-central-1a", gib, &format!("probe-{gib}"), &tags);
-    made.is_err_and(|error| error.code().is_some_and(|code| code.is_denied()))
+    match node.create_volume("eu-central-1a", gib, &format!("probe-{gib}"), &tags) {
+        Ok(_) => false,
+        Err(error) if error.code().is_some_and(|code| code.is_denied()) => true,
+        Err(error) => panic!("the probe of {gib} GiB failed for another reason: {error}"),
+    }
 }
 
 #[test]
@@ -51,6 +54,9 @@ fn the_permissions_for_disks_follow_what_an_administrator_applies() {
     assert!(other.ok(&["apply", "--yes"]).contains("this folder cannot let the nodes create disks of 3 GiB"));
     deployer.ok(&["apply", "--yes"]);
     assert!(is_denied(&cloud, &first, 3));
+    // A later bootstrap shows no plan, so it must not change the role.
+    first.write("cluster.js", &declares(r#"disk: "3GiB""#));
+    assert!(first.ok(&["bootstrap", "--yes"]).contains("disks of 3 GiB until you run `disco apply`") && is_denied(&cloud, &first, 3));
 
     let id = first.status().expect("the cluster answers")["cluster"]["id"].as_str().expect("it has an id").to_owned();
     taker.ok(&["bootstrap", "--yes", "--take-over", &id]);

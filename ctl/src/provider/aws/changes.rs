@@ -78,7 +78,7 @@ pub fn disks(context: &Context, wanted: v1::WantedDisks, mode: Mode) -> Result<O
         Err(_) if gib == 0 && !notes.had_disks => return Ok(None),
         before => before.map_err(failed(cannot))?,
     };
-    if before == gib {
+    if before == gib || (mode == Mode::Check && before > gib) {
         return Ok(None);
     }
     if mode == Mode::Apply {
