@@ -24,10 +24,13 @@ def tags(form, kind):
 def resources(form, region):
     """The resources for which RunInstances needs a permission: pairs of an ARN and the values that conditions can check."""
     arn = lambda kind, name, account=ACCOUNT: f"arn:aws:ec2:{region}:{account}:{kind}/{name}"
-    disk = "BlockDeviceMapping.1.Ebs."
     yield arn("image", form.get("ImageId", ""), ""), {}
     yield arn("instance", "*"), {"ec2:InstanceType": form.get("InstanceType", ""), **tags(form, "instance")}
-    yield arn("volume", "*"), {"ec2:VolumeSize": form.get(disk + "VolumeSize", "8"), **tags(form, "volume")}
+    disks = {key.split(".")[1] for key in form if key.startswith("BlockDeviceMapping.")} or {"1"}
+    for disk in (f"BlockDeviceMapping.{number}.Ebs." for number in sorted(disks)):
+        keys = {"VolumeType": "VolumeType", "VolumeIops": "Iops", "VolumeThroughput": "Throughput"}
+        speed = {"ec2:" + key: form.get(disk + parameter) for key, parameter in keys.items()}
+        yield arn("volume", "*"), {"ec2:VolumeSize": form.get(disk + "VolumeSize", "8"), **speed, **tags(form, "volume")}
     yield arn("network-interface", "*"), {}
     yield arn("subnet", form.get("SubnetId", "subnet-default")), {}
     if "KeyName" in form:
@@ -45,6 +48,8 @@ def holds(operator, key, wanted, context):
     match operator:
         case "StringEquals":
             return given in wanted
+        case "StringNotEquals":
+            return given not in wanted
         case "Null":
             return (given is None) == (wanted == ["true"])
         case "NumericLessThanEquals":

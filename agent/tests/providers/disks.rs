@@ -11,7 +11,7 @@ use agent::{
         ids::ClusterId,
     },
 };
-use sigv4_ec2::{Error, Filter, RunInstances};
+use sigv4_ec2::{Error, Filter, RootDisk, RunInstances};
 
 const ZONE: &str = "eu-central-1a";
 const DENIED: &str = "UnauthorizedOperation";
@@ -89,4 +89,14 @@ fn a_disk_is_created_once_and_leaves_a_running_machine_only_if_its_node_has_clos
     waits(detach(&second, true), "detaching");
     assert_eq!((detach(&second, true), call(DiskCall::Delete { number: 7 })), (detached, DiskAnswer::Deleted));
     assert_eq!((call(DiskCall::Delete { number: 7 }), call(DiskCall::List)), (DiskAnswer::Deleted, DiskAnswer::Listed(Vec::new())));
+
+    let launches = |kind: &str| {
+        let root_disk = Some(RootDisk { device: "/dev/sda1".into(), size_gib: Some(8), kind: kind.into() });
+        let (tags, plain) = (tags::of_cluster(cluster, kind), RunInstances::new("ami-0a00000000000c602", "t4g.micro", kind));
+        code(aws.client().run_instances(&RunInstances { root_disk, tags, ..plain }))
+    };
+    assert_eq!(["io2", "gp3"].map(launches), [DENIED, ""]);
+    let mut told = Vec::new();
+    person.delete_disks(false, &mut |line| told.push(line)).expect("EC2 answers");
+    assert_eq!(told, [format!("deleted disk {}", root.id)], "a destroy must also delete a free disk that belongs to no volume");
 }

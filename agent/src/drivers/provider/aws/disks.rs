@@ -32,12 +32,12 @@ impl AwsProvider {
     }
 
     /// The disks of all volumes of the cluster, without the root disks of its machines.
-    pub(super) fn all_disks(&self) -> Result<Vec<Volume>, ProviderError> {
+    fn all_disks(&self) -> Result<Vec<Volume>, ProviderError> {
         self.disks(Filter::new("tag-key", [tags::VOLUME]))
     }
 
     /// The cluster's disks that match the filter and are not being deleted.
-    fn disks(&self, filter: Filter) -> Result<Vec<Volume>, ProviderError> {
+    pub(super) fn disks(&self, filter: Filter) -> Result<Vec<Volume>, ProviderError> {
         let found = self.client.describe_volumes(&[self.cluster_filter(), filter]).map_err(|e| aws_error(LIST_DISKS, e))?;
         Ok(found.into_iter().filter(|disk| !["deleting", "deleted"].contains(&disk.state.as_str())).collect())
     }

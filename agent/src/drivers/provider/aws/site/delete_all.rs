@@ -6,7 +6,7 @@ use super::super::{
     tags,
 };
 use crate::drivers::provider::{Provider as _, ProviderError};
-use sigv4_ec2::{ErrorCode, Instance, Peer, Rule};
+use sigv4_ec2::{ErrorCode, Filter, Instance, Peer, Rule};
 
 impl AwsProvider {
     /// Whether AWS shows any resource of this cluster: its security group, an address, or a machine, even one that has ended.
@@ -48,13 +48,14 @@ impl AwsProvider {
         Ok(listed.iter().all(|instance| instance.state == sigv4_ec2::InstanceState::Terminated))
     }
 
-    /// Deletes the disks of volumes, after the machines have ended. Returns false if EC2 has not freed all of them yet. `may_exist`: the
-    /// nodes may have been allowed to create disks at some time.
+    /// Deletes all disks with the cluster's tag, after the machines have ended. That includes disks that came with a launch and have
+    /// outlived their machine. Returns false if EC2 has not freed all of them yet. `may_exist`: the nodes may have been allowed to create
+    /// the disks of volumes at some time.
     ///
     /// # Errors
     /// A request to AWS failed, or a machine outside the cluster has a disk.
     pub fn delete_disks(&self, may_exist: bool, tell: &mut dyn FnMut(String)) -> Result<bool, ProviderError> {
-        let disks = match self.all_disks() {
+        let disks = match self.disks(Filter::new("tag-key", [tags::CLUSTER])) {
             // The user's policy for an earlier release does not allow this call.
             Err(error) if error::is_denied(&error) && !may_exist => return Ok(true),
             Err(error) if error::is_denied(&error) => {

@@ -8,8 +8,8 @@ use crate::drivers::provider::ProviderError;
 
 const PREFIX: &str = "disco-disks-";
 /// The speed that is included in the price of a gp3 volume. More costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
-const IOPS_MAX: u32 = 3000;
-const MIB_PER_SECOND_MAX: u32 = 125;
+pub(super) const IOPS_MAX: u32 = 3000;
+pub(super) const MIB_PER_SECOND_MAX: u32 = 125;
 
 impl AwsProvider {
     /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no permissions for disks, or does not exist.
@@ -43,10 +43,10 @@ impl AwsProvider {
         Ok(names.iter().filter_map(|name| name.strip_prefix(PREFIX)?.parse().ok()).collect())
     }
 
-    /// A node may create only empty gp3 disks with the cluster's tags. IAM cannot limit their number.
+    /// A node may create only empty gp3 disks with the cluster's tags, in the cluster's region. IAM cannot limit their number.
     fn disk_policy(&self, gib: u32) -> String {
-        let (partition, cluster) = (self.client.partition(), self.cluster.to_string());
-        let [volumes, instances] = ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:*:*:{kind}/*"));
+        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
+        let [volumes, instances] = ["volume", "instance"].map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*"));
         let [requested, existing] = ["Request", "Resource"].map(|of| move |tag: &str| format!("aws:{of}Tag/{tag}"));
         let policy = serde_json::json!({
             "Version": "2012-10-17",

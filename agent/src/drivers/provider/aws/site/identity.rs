@@ -1,6 +1,7 @@
 //! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
 
 use super::super::{AwsProvider, error::aws_error, parameter, tags};
+use super::disk_policy::{IOPS_MAX, MIB_PER_SECOND_MAX};
 use crate::drivers::provider::ProviderError;
 use sigv4_ec2::{Error, InstanceProfile, PublicKey};
 use std::collections::BTreeMap;
@@ -108,13 +109,16 @@ impl AwsProvider {
     }
 
     /// The policy of the nodes' role. A node must put the cluster's tag on the resources that it creates, and may change only resources
-    /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the image, type, disk
-    /// size, key pair and security group that the parameters name. So a compromised node can launch more of the same machines, up to the
-    /// account's limits, but nothing more expensive. The permissions for disks are in a second policy (`disk_policy.rs`).
+    /// that have this tag (IAM User Guide, "Controlling access to AWS resources using tags"). A launch may use only the cluster's region,
+    /// and the image, type, disk size, key pair and security group that the parameters name. So a compromised node can launch more of the
+    /// same machines, up to the account's limits. IAM cannot keep it from adding disks to a launch, or from letting them outlive the
+    /// machine. But each has the cluster's tag, at most the root disk's size, and no speed that costs extra.
+    ///
+    /// The permissions for the disks of volumes are in a second policy (`disk_policy.rs`).
     fn policy(&self, launch: &BTreeMap<String, String>) -> String {
-        let (partition, cluster) = (self.client.partition(), self.cluster.to_string());
+        let (partition, region, cluster) = (self.client.partition(), self.client.region(), self.cluster.to_string());
         let tag = tags::CLUSTER;
-        let ec2 = |kinds: &[&str]| kinds.iter().map(|kind| format!("arn:{partition}:ec2:*:*:{kind}/*")).collect::<Vec<_>>();
+        let ec2 = |kinds: &[&str]| kinds.iter().map(|kind| format!("arn:{partition}:ec2:{region}:*:{kind}/*")).collect::<Vec<_>>();
         let value_of = |name: &str| launch.get(name).map(String::as_str).filter(|value| !value.is_empty()).unwrap_or("*");
         let made_from = [
             format!("arn:{partition}:ec2:*::image/{}", value_of(parameter::IMAGE)),
@@ -125,6 +129,11 @@ impl AwsProvider {
         ];
         let mut instance = serde_json::json!({ "StringEquals": { format!("aws:RequestTag/{tag}"): cluster } });
         let mut volume = instance.clone();
+        // Do not require gp3: the image may add disks of other types. Both operators hold if EC2 gives no value for the key (IAM User
+        // Guide, "Condition operators").
+        volume["StringNotEquals"] = serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
+        volume["NumericLessThanEqualsIfExists"] =
+            serde_json::json!({ "ec2:VolumeIops": IOPS_MAX.to_string(), "ec2:VolumeThroughput": MIB_PER_SECOND_MAX.to_string() });
         if let Some(kind) = launch.get(parameter::INSTANCE_TYPE) {
             instance["StringEquals"]["ec2:InstanceType"] = kind.as_str().into();
         }
