@@ -13,7 +13,7 @@ use crate::project::restore::Backup;
 use crate::project::take_over::Consent;
 use crate::project::{Project, disks, load, ports};
 use crate::provider::site_of;
-use crate::render::volumes::newest;
+use crate::render::volumes::{newest, numbered};
 use crate::script::hooks::Script;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::{Out, now_ms};
@@ -21,6 +21,7 @@ use crate::terminal::progress::Progress;
 use crate::terminal::prompt::ask;
 use crate::terminal::text::{age, plain};
 use agent::logic::state::{ClusterBackup, State};
+use agent::model::disk::problem_subject;
 use agent::model::ids::NodeId;
 use proto::Spawner;
 use proto::v1::{self, write_request::Op};
@@ -102,7 +103,7 @@ fn arriving(status: &v1::Status) -> impl Iterator<Item = &v1::Volume> {
 }
 
 /// Tells the cluster to fill each volume from its newest copy, and waits until each transfer has finished or failed. Returns the last
-/// status.
+/// status. Fails if the disk of an arriving volume is stuck.
 async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> Result<v1::Status, Failure> {
     let status = client.status(false).await.map_err(|e| e.failure(CANNOT))?;
     for (volume, node) in places(old, &status) {
@@ -123,7 +124,16 @@ async fn fill_volumes(client: &mut Client, old: &State, progress: Progress) -> R
         if arriving(status).next().is_none() {
             return Ok(status.clone());
         }
+        if let Some(problem) = stuck_disk(status) {
+            return Err(Failure::negative(CANNOT).because(plain(problem)));
+        }
     }
+}
+
+/// The problem with the disk of an arriving volume. The user may have to act, and the problem's text says how.
+fn stuck_disk(status: &v1::Status) -> Option<&String> {
+    let mut subjects = arriving(status).map(|volume| problem_subject(&numbered(volume)));
+    subjects.find_map(|subject| status.problems.iter().find(|problem| problem.starts_with(&subject)))
 }
 
 /// Chooses a node for each volume that has none yet. Volumes that shared a node in the old cluster stay together, because a service needs
