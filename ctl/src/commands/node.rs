@@ -92,7 +92,15 @@ async fn remove(mut session: ClusterSession, wanted: &str, yes: bool) -> Result<
     let needs_node = |volume: &&v1::Volume| is_lost(&volume.node) && volumes::newest(volume).is_some_and(|copies| copies.node == node.id);
     if let Some(volume) = status.volumes.iter().find(needs_node) {
         let because = format!("it has the newest copy of volume {}, whose node is lost", volume.name);
-        let hint = format!("`disco volume restore {0}` restores that copy, and `disco volume rm {0}` gives up the volume", volume.name);
+        let hint = match (&volume.disk, status.nodes.iter().find(|lost| lost.id == volume.node)) {
+            (Some(_), Some(lost)) => {
+                format!("the volume's disk is intact: `disco node rm {}` or `disco scale` lets it move; then try again", lost.name)
+            }
+            (Some(_), None) => "the volume's disk is intact: `disco scale` lets it move to a new machine; then try again".to_owned(),
+            (None, _) => {
+                format!("`disco volume restore {0}` restores that copy, and `disco volume rm {0}` gives up the volume", volume.name)
+            }
+        };
         return Err(Failure::negative(what).because(because).hint(hint));
     }
     let instance = node.instance.as_ref().map(|id| format!(" and terminate instance {id}")).unwrap_or_default();
