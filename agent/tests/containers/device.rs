@@ -27,6 +27,12 @@ pub fn disk() -> (File, String) {
     (0..100).find_map(bind).expect("a loop device is free")
 }
 
+/// Formats a device. Sets `PATH`, because the tests inherit that of an ordinary user, which may lack /usr/sbin.
+pub fn make_ext4(device: &str) {
+    let status = Command::new("mkfs.ext4").args(["-q", device]).env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin").status();
+    assert!(status.as_ref().is_ok_and(|status| status.success()), "mkfs.ext4 failed: {status:?}");
+}
+
 /// Unmounts a folder when dropped, even if the test fails.
 struct Unmount(PathBuf);
 
@@ -62,7 +68,7 @@ fn only_a_blank_device_is_formatted_and_no_task_starts_without_it() {
     refused(run(Some(&own), None), "has volumes on its own disk");
     fs::remove_dir_all(&volume).expect("the disk works");
     refused(run(Some("/dev/null"), None), "not a block device");
-    assert!(Command::new("mkfs.ext4").args(["-q", &other]).status().is_ok_and(|status| status.success()));
+    make_ext4(&other);
     let start = || {
         let mut bytes = vec![0; 1 << 20];
         used.read_exact_at(&mut bytes, 0).map(|()| bytes).expect("the device works")

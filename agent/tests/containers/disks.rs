@@ -1,6 +1,6 @@
 //! Tests a node's side of a volume with a `disk`. The disks are loop devices, whose serial numbers are in a private /sys/block.
 
-use crate::device::disk as loop_device;
+use crate::device::{disk as loop_device, make_ext4};
 use agent::{
     drivers::{
         runner::storage::{disk, sized},
@@ -9,7 +9,7 @@ use agent::{
     model::disk::DiskOrder,
 };
 use rustix::mount::{MountFlags, MountPropagationFlags, mount, mount_change};
-use std::{fs, io, os::unix::fs::FileExt, path::Path, process::Command};
+use std::{fs, io, os::unix::fs::FileExt, path::Path};
 
 fn plug_in(device: &str, serial: &str) {
     let folder = Path::new("/sys/block").join(device.trim_start_matches("/dev/")).join("device");
@@ -35,13 +35,7 @@ fn a_disk_is_formatted_once_and_closed_only_when_nothing_has_it_mounted() {
     refused(disk::check(&path), "not on this node");
     plug_in(&other, "vol0b");
     refused(order("vol-0a", 1, true, true), "no NVMe device");
-    assert!(
-        Command::new("mkfs.ext4")
-            .args(["-q", &other])
-            .env("PATH", "/usr/sbin:/usr/bin:/sbin:/bin")
-            .status()
-            .is_ok_and(|status| status.success())
-    );
+    make_ext4(&other);
     refused(order("vol-0b", 1, true, true), "not blank");
 
     // A new encrypted disk returns random bytes, so fill this one with something other than zeros.
