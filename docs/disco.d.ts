@@ -213,7 +213,8 @@ declare class Cluster {
    * `size`: the volume's size limit, at least "16MiB" (docs/containers.md). This needs root on the volume's node. Changing the size
    * restarts the volume's services.
    * `disk`: on AWS, stores the volume on an EBS volume of this size, in whole GiB. That disk follows the volume's services to other machines
-   * in its zone (docs/aws.md). The option cannot change later, and excludes `size` and `on_loss`. Only an administrator may add it.
+   * in its zone (docs/aws.md). The option cannot change later, and excludes `size` and `on_loss`.
+   * With a deploy certificate, `disco apply` refuses a new or larger `disk`.
    * `on_loss`: what happens if the volume's node is lost; default "wait". With `restore` (at least "20s"), the newest copy replaces the
    * volume when the node has been silent for this long. To prevent two writers, the volume's services then stop if their node cannot reach
    * a leader for two thirds of this time.
