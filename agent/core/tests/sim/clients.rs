@@ -133,7 +133,8 @@ impl World {
         let dice = self.rng.below(100);
         let register = self.rng.pick(&REGISTERS).expect("not empty").to_string();
         // With large values, reuse 40 keys. Otherwise the values would exceed the size limit of the key-value store.
-        let own = if self.options.value_bytes > 8 { self.workload.values % 40 } else { self.workload.values };
+        // The number of keys has a limit, too.
+        let own = self.workload.values % if self.options.value_bytes > 8 { 40 } else { 4_000 };
         let (key, what) = match dice {
             0..40 => (format!("w{own}"), self.new_value()),
             40..44 => (REGISTERS[2].to_string(), What::Delete),

@@ -153,6 +153,10 @@ impl World {
         let state = State::decode(&snapshot.data).expect("the replica encoded it");
         self.checkers.recovered(kept, snapshot.index);
         self.times.begin_again();
+        if lost > 0 {
+            // The lost entries may have moved tasks, which now stay on their nodes.
+            self.machines.iter_mut().for_each(|machine| machine.runtime.unwanted.clear());
+        }
         let checked = self.checkers.linear.check();
         self.counts.add_many(Count::LinearChecked, checked);
         for key in self.checkers.keys() {

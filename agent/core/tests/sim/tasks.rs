@@ -39,7 +39,7 @@ pub struct Runtime {
     /// The running tasks that are paused.
     pub paused: BTreeSet<TaskNumber>,
     /// Tasks that must not run on this machine, according to a leader.
-    unwanted: BTreeSet<TaskNumber>,
+    pub unwanted: BTreeSet<TaskNumber>,
     /// The most recent daemon process (`Machine::life`) that got orders from a leader.
     spoken_to: u64,
     /// The orders that are stored on the machine's disk.

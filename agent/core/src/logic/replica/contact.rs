@@ -48,6 +48,8 @@ pub(super) struct Contact {
     senders: BTreeMap<MemberId, NodeId>,
     /// Nodes that this node recently failed to reach, and the time of the failure. Error messages name these nodes.
     silent: BTreeMap<NodeId, u64>,
+    /// Nodes that have a seat in this node's state but report that they have none, and the time of the last such report.
+    seatless: BTreeMap<NodeId, u64>,
     /// When this node last heard from each member.
     heard_at: BTreeMap<MemberId, u64>,
     /// Since when this member has been without a leader.
@@ -196,6 +198,20 @@ impl Replica {
         let now = self.now.mono;
         self.contact.silent.retain(|_, at| *at + SILENT_FOR_MS > now);
         self.contact.silent.insert(node, now);
+    }
+
+    /// Records that `node` has sent a report as a worker.
+    pub(super) fn hear_seatless(&mut self, node: NodeId) {
+        let now = self.now.mono;
+        self.contact.seatless.retain(|_, at| *at + SILENT_FOR_MS > now);
+        if self.state.nodes.get(&node).is_some_and(|node| node.member.is_some()) {
+            self.contact.seatless.insert(node, now);
+        }
+    }
+
+    /// Whether the node runs, and has given up a seat that it still has in this node's state.
+    pub(super) fn is_seatless(&self, node: NodeId) -> bool {
+        self.contact.seatless.get(&node).is_some_and(|at| *at + SILENT_FOR_MS > self.now.mono)
     }
 
     pub(super) fn is_silent(&self, member: MemberId) -> bool {

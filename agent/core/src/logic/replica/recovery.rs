@@ -55,7 +55,9 @@ impl Replica {
         if let Some((leader, address)) = self.leader_address() {
             return Err(("invalid", format!("the cluster has a leader, node {leader} at {address}: there is nothing to recover from")));
         }
-        let missing = self.other_voters().filter(|n| n.member.is_some_and(|m| self.is_silent(m))).cloned().collect();
+        // A former manager that runs as a worker is not lost, even if calls to one of its addresses fail.
+        let is_missing = |n: &&NodeRecord| n.member.is_some_and(|m| self.is_silent(m)) && !self.is_seatless(n.id);
+        let missing = self.other_voters().filter(is_missing).cloned().collect();
         let (node, name) = (self.config.node, self.config.name.clone());
         Ok(RecoverView { node, name, last_index: consensus.last_index(), last_term: consensus.last_term(), missing })
     }

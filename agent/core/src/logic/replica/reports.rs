@@ -94,6 +94,9 @@ impl Replica {
         }
         if self.leading.is_none() {
             self.hear_address(report.node, &report.address);
+            if report.member.is_none() {
+                self.hear_seatless(report.node);
+            }
             // Do not redirect a node to itself. The sender may be the former leader, which has restarted so quickly that this node still
             // considers it the leader.
             let answer = match self.leader_address().filter(|(leader, _)| *leader != report.node) {
