@@ -126,7 +126,7 @@ impl World {
         // An entry of an earlier leader may be committed much later.
         let is_late = leader.is_none_or(|leader| leader.term() != entry.term);
         let Some((newest, since)) = self.times.newest else {
-            self.times.newest = Some((stamp, now));
+            self.times.newest = (!is_late).then_some((stamp, now));
             return;
         };
         if stamp <= newest {
