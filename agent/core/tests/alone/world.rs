@@ -1,7 +1,7 @@
 //! A cluster of one node without a daemon. This file passes inputs to the replica and carries out its effects, as
 //! `agent/src/daemon/pump.rs` does in the daemon. The disk, the running tasks and the script's calls exist only in memory.
 
-use disco_core::model::authority::Authorities;
+use disco_core::logic::replica::{Config, Genesis, Replica, Timings};
 use disco_core::model::{
     authority::Authorities,
     certificate::{CertificateAuthority, CertificateCall},
