@@ -254,6 +254,12 @@ impl Machine {
         running.access.as_ref()?.authorities.admins.as_ref()
     }
 
+    /// The node that this machine's daemon considers the leader.
+    pub fn leader_known(&self) -> Option<NodeId> {
+        let Some(Process::Running(running)) = &self.process else { return None };
+        running.access.as_ref()?.leader.as_ref().map(|(node, _)| *node)
+    }
+
     pub fn memory(&self) -> u64 {
         memory_at(&self.address)
     }

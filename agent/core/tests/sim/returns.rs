@@ -76,6 +76,10 @@ pub fn a_disk_is_doubled(world: &mut World) {
     let Some(state) = world.leader().and_then(|leader| world.replica(leader)).map(|replica| replica.state()) else { return };
     let hosts: Vec<usize> = state.nodes.keys().filter_map(|node| world.host_of(*node)).collect();
     let original = *world.rng.pick(&hosts).expect("a cluster has a node");
+    // If the original cannot find the leader, the copy looks like a node that has moved (`docs/membership.md`).
+    if world.machines[original].leader_known() != world.leader().map(|leader| world.machines[leader].identity.node) {
+        return;
+    }
     let copy = world.start_copy(original);
     let address = world.machines[copy].present_address().clone();
     watch(world, |world| {
