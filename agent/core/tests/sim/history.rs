@@ -26,7 +26,7 @@ const SETTLE_MAX_MS: u64 = 90_000;
 const ABANDONED_LAUNCH_MS: u64 = 60_000;
 /// If no node leads for this long, a user starts all stopped machines.
 const LEADERLESS_MS: u64 = 8_000;
-/// After this time, the user looks for nodes that cannot find the cluster.
+/// After this time, the user looks for nodes that cannot find the cluster, or whose machines are gone.
 const STRANDED_MS: u64 = 60_000;
 pub const LOOK_EVERY_MS: u64 = 250;
 /// Once the cluster has come to rest, any delayed changes must be complete within this time.
@@ -130,6 +130,7 @@ pub fn settle(world: &mut World) {
         world.upgrade_named_nodes();
         if world.now > healed + STRANDED_MS {
             world.give_seeds_to_stranded_nodes();
+            world.remove_gone_nodes();
         }
         let missing = world.missing();
         world.trace.line(world.now, || format!("not at rest because: {missing:?}"));

@@ -14,7 +14,7 @@ use crate::{
 use disco_core::model::{
     ids::NodeId,
     io::{Input, Obstacle},
-    query::{Answer, Query, Request, View},
+    query::{Answer, Op, Query, Request, View},
 };
 
 /// The other nodes must come to rest within this time. It is this long because a lost or unreachable voter can keep its seat for up to
@@ -69,6 +69,22 @@ impl World {
         self.network.has_moved |= self.hosts().into_iter().any(is_stranded);
     }
 
+    /// Whether the daemon on this machine knows the present leader. A stranded node does not, although it may not count as lost yet.
+    pub fn knows_leader(&self, host: usize) -> bool {
+        self.machines[host].leader_known() == self.leader().map(|leader| self.machines[leader].identity.node)
+    }
+
+    /// The user removes lost nodes whose machines no provider reports on. The cluster may have refused an earlier request, because the node
+    /// had the newest copy of a volume.
+    pub fn remove_gone_nodes(&mut self) {
+        let Some(state) = self.leader().and_then(|leader| self.replica(leader)).map(|replica| replica.state()) else { return };
+        let gone = self.machines.iter().filter(|machine| machine.gone && machine.instance.is_none()).map(|machine| machine.identity.node);
+        let ops: Vec<Op> = gone.filter(|node| state.is_lost(*node)).map(|node| Op::NodeRemove(node.to_string())).collect();
+        if self.workload.admin_is_idle() {
+            self.workload.admin.todo.extend(ops);
+        }
+    }
+
     /// Carries out `Effect::Test`.
     pub fn test_reach(&mut self, host: usize, node: NodeId, address: String) {
         let from = Endpoint::Host(host);
@@ -100,7 +116,7 @@ pub fn play_in(world: &mut World) {
     let Some(leader) = world.leader() else { return };
     let voters = membership(world, leader).voters.len();
     let up: Vec<usize> = world.hosts().into_iter().filter(|host| world.is_up(*host) && (*host != leader || voters > 2)).collect();
-    let Some(host) = world.rng.pick(&up).copied() else { return };
+    let Some(host) = world.rng.pick(&up).copied().filter(|host| world.knows_leader(*host)) else { return };
     world.note(55, host as u64, || format!("n{host} can no longer be called"));
     world.network.hidden.insert(host);
     let (end, mut calm) = (world.now + WITHOUT_WITHIN_MS, 0);
