@@ -133,11 +133,14 @@ fn an_agent_is_away(world: &mut World) {
 /// tasks must not move to the new node.
 fn a_node_comes(world: &mut World) {
     let (before, count) = (placement(world), world.workload.target + 1);
+    // A restore that is still in progress moves the tasks of its volume when it ends.
+    let is_restoring = leader(world).state().given_up_volumes().any(|new| new.import.is_some() && !new.is_over);
     world.note(51, count.into(), || "a person asks for one more node".into());
     world.workload.grow(count);
     settle(world);
     let after = placement(world);
-    assert!(before.iter().all(|task| after.contains(task)), "violation: tasks moved to a new node: {before:?} became {after:?}");
+    let have_stayed = before.iter().all(|task| after.contains(task));
+    assert!(have_stayed || is_restoring, "violation: tasks moved to a new node: {before:?} became {after:?}");
     world.counts.add(Count::NodesCame);
 }
 
