@@ -69,7 +69,7 @@ fn has_modules(status: &v1::Status) -> bool {
 /// Lets the nodes create the disks that the modules declare. The modules declare none unless they contain the word `disk`.
 ///
 /// The leader names the size, and a bootstrap shows no plan. So this changes the role only for the cluster's first modules (`is_first`):
-/// until then, nobody else's script has run on the leader.
+/// until then, the leader has run only the scripts of this folder.
 async fn permit_disks(folder: &mut Folder, project: &Project, modules: &Modules, is_first: bool) -> Result<(), Failure> {
     if !modules.texts.values().any(|text| text.contains("disk")) {
         return Ok(());

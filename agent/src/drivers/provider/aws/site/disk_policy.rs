@@ -7,9 +7,12 @@ use super::super::{AwsProvider, error::aws_error, tags};
 use crate::drivers::provider::ProviderError;
 
 const PREFIX: &str = "disco-disks-";
-/// The speed that is included in the price of a gp3 volume. More costs extra (EBS User Guide, "General Purpose SSD (gp3) volumes").
-pub(super) const IOPS_MAX: u32 = 3000;
-pub(super) const MIB_PER_SECOND_MAX: u32 = 125;
+
+/// The upper limits for an IAM condition: the IOPS and MiB/s that are included in the price of a gp3 volume. More speed costs extra (EBS
+/// User Guide, "General Purpose SSD (gp3) volumes").
+pub(super) fn included_speed() -> serde_json::Value {
+    serde_json::json!({ "ec2:VolumeIops": "3000", "ec2:VolumeThroughput": "125" })
+}
 
 impl AwsProvider {
     /// The size in GiB of the largest disk that the nodes' role may create. 0: the role has no permissions for disks, or does not exist.
@@ -61,10 +64,7 @@ impl AwsProvider {
                         "StringEquals": { requested(tags::CLUSTER): cluster, "ec2:VolumeType": "gp3" },
                         "Null": { requested(tags::VOLUME): "false", "ec2:ParentSnapshot": "true" },
                         "NumericLessThanEquals": { "ec2:VolumeSize": gib.to_string() },
-                        "NumericLessThanEqualsIfExists": {
-                            "ec2:VolumeIops": IOPS_MAX.to_string(),
-                            "ec2:VolumeThroughput": MIB_PER_SECOND_MAX.to_string(),
-                        },
+                        "NumericLessThanEqualsIfExists": included_speed(),
                     },
                 },
                 {

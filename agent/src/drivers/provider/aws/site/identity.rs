@@ -1,7 +1,7 @@
 //! Manages the SSH key pair for logging in to the first machine, and the IAM role that defines what the machines may do in AWS.
 
 use super::super::{AwsProvider, error::aws_error, parameter, tags};
-use super::disk_policy::{IOPS_MAX, MIB_PER_SECOND_MAX};
+use super::disk_policy::included_speed;
 use crate::drivers::provider::ProviderError;
 use sigv4_ec2::{Error, InstanceProfile, PublicKey};
 use std::collections::BTreeMap;
@@ -132,8 +132,7 @@ impl AwsProvider {
         // Do not require gp3: the image may add disks of other types. Both operators hold if EC2 gives no value for the key (IAM User
         // Guide, "Condition operators").
         volume["StringNotEquals"] = serde_json::json!({ "ec2:VolumeType": ["io1", "io2"] });
-        volume["NumericLessThanEqualsIfExists"] =
-            serde_json::json!({ "ec2:VolumeIops": IOPS_MAX.to_string(), "ec2:VolumeThroughput": MIB_PER_SECOND_MAX.to_string() });
+        volume["NumericLessThanEqualsIfExists"] = included_speed();
         if let Some(kind) = launch.get(parameter::INSTANCE_TYPE) {
             instance["StringEquals"]["ec2:InstanceType"] = kind.as_str().into();
         }
