@@ -18,8 +18,10 @@ use alloc::{
     vec,
     vec::Vec,
 };
-use core::{fmt, ops::RangeInclusive};
+use core::ops::RangeInclusive;
 use minicbor::{Decode, Encode};
+
+pub use super::service_options::{PortSpec, Replicas, Restart, RestartPolicy, STOP_SIGNALS, Update};
 
 /// The Unix user ids that services get. Login accounts and system packages use lower ids (login.defs(5), Debian policy 9.2.2). Ids from
 /// 100,000 on are reserved for the containers of login accounts (subuid(5)).
@@ -122,93 +124,6 @@ pub struct ServiceSpec {
     /// The domain names under which visitors reach the service.
     #[n(23)]
     pub public: Option<Box<Public>>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Replicas {
-    #[n(0)]
-    Count(#[n(0)] u32),
-    #[n(1)]
-    EveryNode,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct PortSpec {
-    /// The declared port number: 1 to 65535. The process gets the real port in `DISCO_PORT_<declared>`.
-    #[n(0)]
-    pub port: u16,
-    /// A fixed port on the node. An update of a service with such a port stops the old copy before it starts the new one.
-    #[n(1)]
-    pub public: Option<u16>,
-    #[n(2)]
-    pub udp: bool,
-}
-
-impl fmt::Display for PortSpec {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}", self.port)?;
-        if let Some(public) = self.public {
-            write!(f, "={public}")?;
-        }
-        f.write_str(if self.udp { "/udp" } else { "" })
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Restart {
-    #[n(0)]
-    pub policy: RestartPolicy,
-    /// The wait before the first restart. The wait doubles with each restart, up to a minute. After the task has stayed up for a minute,
-    /// the wait is this value again.
-    #[n(1)]
-    pub backoff_ms: u64,
-    /// The maximum number of consecutive restarts, after which the task is not restarted again. `None`: no limit.
-    #[n(2)]
-    pub max: Option<u32>,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum RestartPolicy {
-    #[n(0)]
-    Always,
-    #[n(1)]
-    OnFailure,
-    #[n(2)]
-    Never,
-}
-
-impl RestartPolicy {
-    pub const ALL: [RestartPolicy; 3] = [RestartPolicy::Always, RestartPolicy::OnFailure, RestartPolicy::Never];
-
-    /// The policy's name in cluster.js.
-    pub fn as_str(self) -> &'static str {
-        match self {
-            RestartPolicy::Always => "always",
-            RestartPolicy::OnFailure => "on-failure",
-            RestartPolicy::Never => "never",
-        }
-    }
-}
-
-/// The signals that may end a task, by their names in cluster.js. The numbers are the same on x86-64 and arm64 (signal(7)).
-pub const STOP_SIGNALS: [(&str, u32); 8] =
-    [("SIGHUP", 1), ("SIGINT", 2), ("SIGQUIT", 3), ("SIGKILL", 9), ("SIGUSR1", 10), ("SIGUSR2", 12), ("SIGTERM", 15), ("SIGWINCH", 28)];
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct Update {
-    /// Whether the new copy starts before the old one stops.
-    #[n(0)]
-    pub start_first: bool,
-    /// Number of copies that are replaced at a time.
-    #[n(1)]
-    pub parallel: u32,
-    /// Whether to roll back automatically if the update fails.
-    #[n(2)]
-    pub rollback: bool,
-    /// A roll-out that takes longer than this has failed.
-    #[n(3)]
-    pub deadline_ms: u64,
 }
 
 impl Default for ServiceSpec {

@@ -13,7 +13,11 @@ use super::{
 use alloc::{boxed::Box, collections::BTreeMap, string::String, vec::Vec};
 use minicbor::{Decode, Encode};
 
-pub use super::{ids::TaskNumber, image::ImageNews};
+pub use super::{
+    ids::TaskNumber,
+    image::ImageNews,
+    task_seen::{Exit, TaskSeen, TaskState},
+};
 
 /// A task in the replicated state.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -86,123 +90,6 @@ impl TaskRecord {
 
 fn is_present(node: Option<NodeState>) -> bool {
     node.is_some_and(|state| state != NodeState::Lost)
-}
-
-/// What the task's node last reported about the task.
-#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct TaskSeen {
-    #[n(0)]
-    pub number: TaskNumber,
-    #[n(1)]
-    pub state: TaskState,
-    #[n(2)]
-    pub exit: Option<Exit>,
-    /// Why the task does not run, as a message for the user.
-    #[n(3)]
-    pub error: String,
-    /// Maps each declared port to the port on the node.
-    #[n(4)]
-    pub ports: BTreeMap<u16, u16>,
-    #[n(5)]
-    pub restarts: u32,
-    #[n(6)]
-    pub pid: u32,
-    /// The progress in percent while the node downloads the task's image, or the image of the service's next version.
-    #[n(7)]
-    pub fetched: Option<u8>,
-    /// Set to a later version of the service once the node has downloaded that version's image. An update to that version may now stop the
-    /// task.
-    #[n(8)]
-    pub ready_for: Option<u64>,
-    /// The TCP ports on which the task listens in its own network. `None`: it has no such network, or its node has not checked yet.
-    #[n(9)]
-    pub listening: Option<Vec<u16>>,
-    /// The error of a failed health check: why the task does not count as running yet, or why it was last restarted.
-    #[n(10)]
-    pub unhealthy: Option<String>,
-}
-
-impl TaskSeen {
-    /// Whether this report uses any of the fields that kind 7 added.
-    pub(super) fn has_new_fields(&self) -> bool {
-        self.fetched.is_some() || self.ready_for.is_some() || self.listening.is_some() || self.unhealthy.is_some()
-    }
-
-    /// The initial value for a task whose node has not reported it yet.
-    pub fn pending(number: TaskNumber) -> TaskSeen {
-        let (error, ports) = (String::new(), BTreeMap::new());
-        TaskSeen {
-            number,
-            state: TaskState::Pending,
-            exit: None,
-            error,
-            ports,
-            restarts: 0,
-            pid: 0,
-            fetched: None,
-            ready_for: None,
-            listening: None,
-            unhealthy: None,
-        }
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
-#[cbor(index_only)]
-pub enum TaskState {
-    /// Placed; its node has not reported it yet.
-    #[n(0)]
-    Pending,
-    /// The task is not healthy yet, or it waits for its next restart. Without a health check, it is healthy once it has run for `grace`.
-    #[n(1)]
-    Starting,
-    #[n(2)]
-    Running,
-    /// The task was asked to end, perhaps because it is unhealthy.
-    #[n(3)]
-    Stopping,
-    /// The task ended as intended: it was asked to stop, or it exited with code 0 and no restart is wanted.
-    #[n(4)]
-    Exited,
-    /// The task ended and will not be restarted, or it could not be started.
-    #[n(5)]
-    Failed,
-    /// Its processes are paused, because too few nodes are alive.
-    #[n(6)]
-    Paused,
-    /// The task does not run, because too few nodes are alive.
-    #[n(7)]
-    Held,
-}
-
-impl TaskState {
-    pub fn as_str(self) -> &'static str {
-        match self {
-            TaskState::Pending => "pending",
-            TaskState::Starting => "starting",
-            TaskState::Running => "running",
-            TaskState::Stopping => "stopping",
-            TaskState::Exited => "exited",
-            TaskState::Failed => "failed",
-            TaskState::Paused => "paused",
-            TaskState::Held => "held",
-        }
-    }
-
-    pub fn ended(self) -> bool {
-        matches!(self, TaskState::Exited | TaskState::Failed)
-    }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub enum Exit {
-    #[n(0)]
-    Code(#[n(0)] i32),
-    #[n(1)]
-    Signal(#[n(0)] i32),
-    /// The exit status is unknown, because the runtime found the task already running and is not its parent process. Treated as a failure.
-    #[n(2)]
-    Unknown,
 }
 
 /// A task that a node must run (or stop, if it is not `wanted`).

@@ -29,8 +29,10 @@ mod reach;
 mod reached;
 mod schedules;
 pub mod score;
+mod service_problems;
 mod services;
 mod single;
+mod standing;
 mod tries;
 mod upgrade;
 mod users;
@@ -235,7 +237,7 @@ pub fn problems(input: &PlanInput, unplaced: &Unplaced) -> Vec<Problem> {
         let who = if waits.is_empty() { "run `disco ca rotate` to continue".into() } else { format!("waiting for {}", waits.join(", ")) };
         problems.push(Problem::new("ca", format!("the CA is being replaced ({}): {who}", rotation.stage.as_str())));
     }
-    services::problems(input, unplaced, &mut problems);
+    service_problems::problems(input, unplaced, &mut problems);
     disks::problems(input, &mut problems);
     backups::problems(input, &mut problems);
     certificates::problems(input, &mut problems);

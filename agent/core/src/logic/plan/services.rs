@@ -9,15 +9,19 @@
 //! - A task with a volume can run only where the volume is. So it stays on a drained node. If its node is lost, the task waits for the node
 //!   to return.
 
-use super::{Decision, PlanInput, placement::FreeCapacity, schedules, single};
+use super::{
+    Decision, PlanInput,
+    placement::FreeCapacity,
+    schedules, single,
+    standing::{bound, has_failed, is_over, keeps_ending, trouble},
+};
 use crate::{
-    logic::state::{State, has_labels},
+    logic::state::has_labels,
     model::{
         command::Command,
         ids::NodeId,
         node::{NodeRecord, NodeState},
-        notice::Problem,
-        service::{Replicas, RestartPolicy, Rollout, ServiceRecord, ServiceSpec, single_of},
+        service::{Replicas, Rollout, ServiceRecord, ServiceSpec, single_of},
         task::{TaskRecord, TaskState},
     },
 };
@@ -25,10 +29,6 @@ use std::collections::BTreeMap;
 
 /// Tasks move away from a node that has been lost for longer than this. If the node returns earlier, it keeps its tasks.
 pub const TASKS_MOVE_AFTER_MS: u64 = 5_000;
-
-/// An update stops if a new task has ended this many times without ever being up. With the default `backoff`, that takes 8 s. This gives
-/// some time to a program that exits because its database is not ready yet, but a broken program is still noticed soon.
-const TRIES: u32 = 5;
 
 /// Why copies are missing, by service.
 pub type Unplaced = BTreeMap<String, Vec<String>>;
@@ -40,43 +40,6 @@ pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
 /// Why copies are missing now. This runs the whole plan for services, which is expensive.
 pub fn unplaced(input: &PlanInput) -> Unplaced {
     plan_services(input, &mut Vec::new())
-}
-
-/// The services that do not run as declared.
-pub(super) fn problems(input: &PlanInput, unplaced: &Unplaced, problems: &mut Vec<Problem>) {
-    // Skip the services that `disco run` creates, because that command reports their problems itself.
-    for service in input.state.services.values().filter(|service| single_of(&service.name).is_none()) {
-        let name = &service.name;
-        let mut add = |what: &str, text: String| problems.push(Problem::new(format!("service {name} {what}"), text));
-        if let Rollout::Stopped(why) = &service.roll {
-            add("update", format!("service {name}: the update to version {} stopped: {why}", service.version));
-        }
-        if service.spec().schedule.is_some() {
-            schedules::problems(service, unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str), problems);
-            continue;
-        }
-        let wanted = || input.state.tasks_of(name).filter(|t| t.wanted);
-        let (up, desired) = (wanted().filter(|t| t.is_up()).count(), input.state.desired(service));
-        if up < desired as usize {
-            let failing = || wanted().filter(|t| !t.is_up()).find_map(trouble);
-            let why = unplaced.get(name).and_then(|whys| whys.first()).map(String::as_str).or_else(failing);
-            let why = why.map(|why| format!(": {why}")).unwrap_or_default();
-            let is_over = wanted().any(|task| task.seen.state == TaskState::Failed && is_over(input.state, task));
-            let stays = if is_over { "; it is not started again, because `restart` is \"never\"" } else { "" };
-            add("tasks", format!("service {name}: {up} of {desired} tasks run{why}{stays}"));
-        } else if let Some(why) = input.state.waits_for_others(service) {
-            add("waits", format!("service {name} is not updated to version {} yet: {why}", service.version));
-        }
-        let is_lost = |task: &&TaskRecord| input.state.nodes.get(&task.node).is_some_and(|node| node.state == NodeState::Lost);
-        if let Some(why) = wanted().filter(is_lost).find_map(|task| bound(input.state, task)) {
-            add("data", format!("service {name} waits: {why}"));
-        }
-        // The supervisor clears a task's error when the task starts to run. So if a running task has an error, the error arose after the
-        // start: part of its output was lost, or the image of the next version cannot be fetched.
-        if let Some(task) = wanted().find(|t| t.seen.state == TaskState::Running && !t.seen.error.is_empty()) {
-            add("output", format!("task {name}.{}: {}", task.number.0, task.seen.error));
-        }
-    }
 }
 
 fn plan_services(input: &PlanInput, decisions: &mut Vec<Decision>) -> Unplaced {
@@ -161,39 +124,6 @@ struct ServicePlan<'a> {
     unplaced: Vec<String>,
     desired: usize,
     start_first: bool,
-}
-
-/// Whether the task has finished, and its service has a fixed number of copies (not one on every node). Such a task no longer needs its
-/// node, so it does not run again if the node is drained, lost or removed. With `restart: "never"` or a schedule, a failed task also counts
-/// as finished.
-fn is_over(state: &State, task: &TaskRecord) -> bool {
-    let Some(service) = state.services.get(&task.service) else { return false };
-    let never = || service.spec().restart.policy == RestartPolicy::Never || service.spec().schedule.is_some();
-    let ended = task.seen.state == TaskState::Exited || (task.seen.state == TaskState::Failed && never());
-    ended && matches!(service.spec().replicas, Replicas::Count(_))
-}
-
-/// If a volume ties the task to its node, returns a text that says so. Returns `None` if the task can run elsewhere.
-fn bound(state: &State, task: &TaskRecord) -> Option<String> {
-    let spec = state.services.get(&task.service)?.specs.get(&task.version)?;
-    let volume = spec.data().find(|name| state.volume(name).is_some_and(|volume| volume.node == task.node))?;
-    Some(format!("its volume {volume} is on {}", state.why_not_there(task.node)))
-}
-
-/// Why the task does not run, or is not healthy.
-fn trouble(task: &TaskRecord) -> Option<&str> {
-    let error = Some(task.seen.error.as_str()).filter(|error| !error.is_empty());
-    error.or(task.seen.unhealthy.as_deref())
-}
-
-/// Whether the task was up at some point, has been restarted, and is not up now.
-fn keeps_ending(task: &TaskRecord) -> bool {
-    task.started && !task.is_up() && task.seen.restarts > 0
-}
-
-/// Whether the task has ended `TRIES` times without ever being up, or has failed for good.
-fn has_failed(task: &TaskRecord) -> bool {
-    task.seen.state == TaskState::Failed || (task.seen.restarts >= TRIES && !task.started && !task.is_up())
 }
 
 impl<'a> ServicePlan<'a> {
