@@ -6,6 +6,8 @@ It forwards most requests unchanged, so that moto can check their signatures. It
   - If the client's clock is wrong by more than five minutes, the error is RequestExpired.
   - Answers to DescribeInstances are outdated: they do not show changes of the last `lag` seconds. (On EC2, the lag can be 30 s or more.)
   - Lists are paginated, even if moto returns the whole list. The setting `page` limits the size of a page.
+  - A list with filters and MaxResults is cut into pages before it is filtered. It begins with 20,000 records that match no filter.
+  - New security groups, addresses, key pairs and roles are unknown to the first `unknown_for` requests of each action (young.py).
   - Error codes and fingerprints are converted to EC2's format where moto's differs.
   - A role can launch only what its policies allow (policies.py).
   - EBS volumes have client tokens, zones and slow attachments (disks.py).
@@ -13,7 +15,7 @@ It forwards most requests unchanged, so that moto can check their signatures. It
 
 Tests control the proxy at a second address, with JSON:
 
-  POST /settings {"lag": 3.0, "page": 5, "clock_ahead": 3600, "attach_seconds": 1, "detach_seconds": 1}
+  POST /settings {"lag": 3.0, "page": 5, "unknown_for": 2, "clock_ahead": 3600, "attach_seconds": 1, "detach_seconds": 1}
   POST /faults   {"action": "RunInstances", "kind": "lose_reply", "times": 1}     kinds: see faults.py; "*" means every action
   POST /role     {"name": "disco-demo-a0000000"}: returns the credentials that a machine with this role would get
   GET  /log      returns the newest 5000 requests since the last DELETE /log    DELETE /log, DELETE /faults
@@ -28,12 +30,14 @@ from botocore.auth import SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-import disks, policies
+import disks, policies, young
 from faults import Faults
 
 NAMESPACE = "http://ec2.amazonaws.com/doc/2016-11-15/"
 SKEW_MAX = 5 * 60
 LOG_MAX = 5000
+# How many records of each list belong to others, like Canonical's old images or the machines of a large account.
+OTHERS = 20_000
 # For each action, the list in the answer that is divided into pages.
 LISTS = {
     "DescribeInstances": "reservationSet", "DescribeImages": "imagesSet", "DescribeSecurityGroups": "securityGroupInfo",
@@ -104,8 +108,8 @@ class Proxy:
         `issue(role)` adds new ones."""
         self.moto, self.admin, self.known, self.machines = moto, admin, known, machines
         self.issue, self.roles, self.policies = issue, {}, {}  # access key -> role, role -> {policy's name: document}
-        self.settings = {"lag": 0.0, "page": 0, "clock_ahead": 0.0, "attach_seconds": 0.0, "detach_seconds": 0.0}
-        self.disks = disks.Disks(self)
+        self.settings = {"lag": 0.0, "page": 0, "unknown_for": 0, "clock_ahead": 0.0, "attach_seconds": 0.0, "detach_seconds": 0.0}
+        self.disks, self.young = disks.Disks(self), young.Young(self.settings)
         self.faults, self.lock = Faults(), threading.Lock()
         self.log = collections.deque(maxlen=LOG_MAX)
         self.tokens = {}  # (account's region, client token) -> [lock, parameters, ids, reply]
@@ -161,8 +165,13 @@ class Proxy:
             if reply.status == 200 and self.machines:
                 self.machines.key_sent(json.loads(request.body))
             return reply
+        if unknown := self.young.refusal(request):
+            return refusal(*unknown)
         if request.service != "ec2":
-            return self.forward(self.loosened(request))
+            reply = self.forward(self.loosened(request))
+            if reply.status == 200:
+                self.young.observe(request, None)
+            return reply
         self.region = request.region
         dry = request.form.get("DryRun") == "true"
         if request.action == "RunInstances" and (denied := self.may_not_launch(request)):
@@ -182,6 +191,8 @@ class Proxy:
             return in_words_of_ec2(request, reply)
         root = parse(reply.body)
         self.observe(request, root)
+        self.young.observe(request, root)
+        self.young.hide(request, root)
         if request.action == "DescribeInstances":
             root = self.lagging(request, root)
             if isinstance(root, Reply):
@@ -387,10 +398,12 @@ class Proxy:
         size = min(int(request.form.get("MaxResults") or 1000), self.settings["page"] or 1000)
         token = request.form.get("NextToken", "")
         start = int(token.removeprefix("from-")) if token.startswith("from-") else 0
+        first = OTHERS if "MaxResults" in request.form and "Filter.1.Name" in request.form else 0
         items = list(list_)
-        for item in items[:start] + items[start + size:]:
-            list_.remove(item)
-        if start + size < len(items):
+        for place, item in enumerate(items, first):
+            if not start <= place < start + size:
+                list_.remove(item)
+        if start + size < first + len(items):
             ET.SubElement(root, "nextToken").text = f"from-{start + size}"
 
 

@@ -315,6 +315,9 @@ impl Client {
     }
 
     /// Requests all pages from EC2 and passes each to `read`. `size` is the page size, for actions that have one.
+    ///
+    /// A request with filters gets no page size. EC2 cuts a list into pages before it applies the filters, so a search among the thousands
+    /// of images of one publisher would read hundreds of empty pages. Without a page size, EC2 answers with all matches at once.
     pub(crate) fn pages(
         &self,
         form: &Form,
@@ -322,6 +325,7 @@ impl Client {
         mut read: impl FnMut(Element<'_, '_>) -> Result<(), Error>,
     ) -> Result<(), Error> {
         let deadline = self.deadline();
+        let size = size.filter(|_| !form.has_filters());
         let mut next: Option<String> = None;
         for _ in 0..PAGES_MAX {
             let mut form = form.clone();

@@ -10,15 +10,20 @@ use std::fmt::Write as _;
 pub(crate) struct Form {
     action: &'static str,
     text: String,
+    has_filters: bool,
 }
 
 impl Form {
     pub(crate) fn new(action: &'static str, version: &str) -> Form {
-        Form { action, text: format!("Action={action}&Version={version}") }
+        Form { action, text: format!("Action={action}&Version={version}"), has_filters: false }
     }
 
     pub(crate) fn action(&self) -> &'static str {
         self.action
+    }
+
+    pub(crate) fn has_filters(&self) -> bool {
+        self.has_filters
     }
 
     pub(crate) fn as_bytes(&self) -> &[u8] {
@@ -54,6 +59,7 @@ impl Form {
     }
 
     pub(crate) fn filters(&mut self, filters: &[Filter]) {
+        self.has_filters |= !filters.is_empty();
         for (index, filter) in filters.iter().enumerate() {
             let key = format!("Filter.{}", index + 1);
             self.put(&format!("{key}.Name"), &filter.name);

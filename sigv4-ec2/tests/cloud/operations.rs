@@ -97,6 +97,7 @@ fn the_newest_ubuntu_lts_has_the_right_publisher_and_architecture() {
         assert_eq!((image.id.as_str(), image.owner.as_str(), &image.architecture), (id, UBUNTU_OWNER, &architecture));
         assert_eq!((image.root_device.as_deref(), image.is_available), (Some("/dev/sda1"), true));
     }
+    assert_eq!(cloud.seen("DescribeImages").len(), 2, "a search among thousands of images must take one request");
     let noble = "ubuntu/images/hvm-ssd*/ubuntu-noble-24.04-arm64-server-*";
     let image = client
         .newest_image(UBUNTU_OWNER, noble, &Architecture::Arm64)

@@ -1,0 +1,69 @@
+"""Makes new resources unknown for a while, as they can be at AWS (EC2 Developer Guide, "Eventual consistency").
+
+The while is counted in requests, so that it does not depend on the speed of the test machine: a new resource is unknown to the first
+`unknown_for` requests of each action. So, as at AWS, one action may know a resource that the next one does not know yet.
+"""
+
+import collections, re, threading
+
+# Action that makes a resource -> its kind, and the parameter or the field of the answer that has its name.
+MADE = {
+    "CreateSecurityGroup": ("group", "groupId"), "AllocateAddress": ("address", "allocationId"), "ImportKeyPair": ("key", "KeyName"),
+    "AssociateAddress": ("association", "associationId"), "CreateRole": ("role", "RoleName"),
+    "CreateInstanceProfile": ("profile", "InstanceProfileName"),
+}
+# Parameters that name a resource, its kind, and the refusal if it is unknown.
+NAMED = [
+    (r"GroupId(\.\d+)?|.*SecurityGroupId\.\d+", "group", (400, "InvalidGroup.NotFound", "The security group does not exist")),
+    (r"AllocationId", "address", (400, "InvalidAllocationID.NotFound", "The allocation ID does not exist")),
+    (r"KeyName(\.\d+)?", "key", (400, "InvalidKeyPair.NotFound", "The key pair does not exist")),
+    (r"RoleName", "role", (404, "NoSuchEntity", "The role cannot be found")),
+    (r"InstanceProfileName", "profile", (404, "NoSuchEntity", "The instance profile cannot be found")),
+    (r"IamInstanceProfile\.Name", "profile", (400, "InvalidParameterValue", "Invalid IAM Instance Profile name")),
+]
+# Action -> the list in its answer, the kind of its items, and the field with an item's name.
+LISTED = {
+    "DescribeSecurityGroups": ("securityGroupInfo", "group", "groupId"), "DescribeAddresses": ("addressesSet", "address", "allocationId"),
+    "DescribeKeyPairs": ("keySet", "key", "keyName"),
+}
+
+
+class Young:
+    def __init__(self, settings):
+        self.settings, self.lock = settings, threading.Lock()
+        self.asked = {}  # (kind, name) -> how often each action has asked for the resource
+
+    def observe(self, request, root):
+        """Records the resource that a successful request has made."""
+        if request.action in MADE and self.settings["unknown_for"]:
+            kind, field = MADE[request.action]
+            with self.lock:
+                self.asked.setdefault((kind, request.form.get(field) or root.findtext(field)), collections.Counter())
+
+    def is_unknown(self, action, kind, name):
+        with self.lock:
+            asked = self.asked.get((kind, name))
+            if asked is None:
+                return False
+            asked[action] += 1
+            return asked[action] <= self.settings["unknown_for"]
+
+    def refusal(self, request):
+        """Status, code and message if the request names an unknown resource. A request that makes a resource always sees a duplicate."""
+        for pattern, kind, refusal in NAMED:
+            names = [value for key, value in request.form.items() if re.fullmatch(pattern, key)]
+            if MADE.get(request.action, ("",))[0] != kind and any(self.is_unknown(request.action, kind, name) for name in names):
+                return refusal
+        return None
+
+    def hide(self, request, root):
+        """Removes unknown resources from a list."""
+        if request.action not in LISTED:
+            return
+        list_, kind, field = LISTED[request.action]
+        for item in root.findall(f"{list_}/item"):
+            if self.is_unknown(request.action, kind, item.findtext(field)):
+                root.find(list_).remove(item)
+            elif self.is_unknown(request.action, "association", item.findtext("associationId")):
+                for part in item.findall("associationId") + item.findall("instanceId"):
+                    item.remove(part)
