@@ -23,6 +23,8 @@ pub enum SshError {
     File { path: PathBuf, source: std::io::Error },
     #[error("{machine} refused the login with {tried}{}", skipped(unusable))]
     Refused { machine: String, tried: String, unusable: Vec<String> },
+    #[error("{machine} closed the connection during the login with {tried}")]
+    Closed { machine: String, tried: String },
     #[error("there is no key for the login to {machine}{}", skipped(unusable))]
     NoKey { machine: String, unusable: Vec<String> },
     #[error("cannot reach {machine} with `{command}`: {why}")]
@@ -43,8 +45,13 @@ fn skipped(unusable: &[String]) -> String {
 impl SshError {
     /// Whether another attempt may succeed, because the machine may still be starting.
     pub fn may_pass(&self) -> bool {
-        matches!(self, SshError::Connect { .. } | SshError::Silent { .. } | SshError::Lost { .. })
+        matches!(self, SshError::Connect { .. } | SshError::Silent { .. } | SshError::Lost { .. } | SshError::Closed { .. })
             || matches!(self, SshError::Protocol { source: russh::Error::IO(_) | russh::Error::HUP | russh::Error::Disconnect, .. })
+    }
+
+    /// Whether the machine was reached, but did not let the user in.
+    pub fn is_turned_away(&self) -> bool {
+        matches!(self, SshError::Refused { .. } | SshError::Closed { .. })
     }
 
     /// Turns the error into a failure. `what` becomes its first line, for example "cannot install the node on 10.0.0.1".
@@ -64,6 +71,9 @@ impl SshError {
             SshError::Refused { .. } | SshError::NoKey { .. } => {
                 failure.hint("name the key with `cluster.set_key_pair({ private: \"~/.ssh/id_ed25519\" })`, or `ssh-add` it; `ssh` itself must be able to log in")
             }
+            SshError::Closed { .. } => failure.hint(
+                "the machine may still be booting; if it limits the number of attempts, name one key with `cluster.set_key_pair`",
+            ),
             _ => failure,
         }
     }

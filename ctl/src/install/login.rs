@@ -6,6 +6,7 @@
 
 use super::error::SshError;
 use super::target::Target;
+use super::thread::on_tokio;
 use super::trust::fingerprint;
 use russh::client::{Handle, Handler};
 use russh::keys::agent::AgentIdentity;
@@ -13,9 +14,13 @@ use russh::keys::agent::client::AgentClient;
 use russh::keys::{Algorithm, Error, HashAlg, PrivateKey, PrivateKeyWithHashAlg, PublicKey, load_secret_key};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 
 /// The maximum number of agent keys to try. Most servers allow six attempts in all (sshd_config(5), MaxAuthTries).
 const AGENT_KEYS_MAX: usize = 5;
+/// How long [`check_pair`] waits for the agent's list of keys.
+const AGENT_MAX: Duration = Duration::from_secs(15);
 
 /// # Errors
 /// The machine refuses all keys, or there is no key to try. The error names the keys by their fingerprints.
@@ -30,10 +35,11 @@ pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine:
         let named: Vec<PublicKey> = files.iter().filter_map(|path| public_half(path)).collect();
         let only_named = keys.file.is_some() || keys.only_files;
         for (key, comment) in agent_keys(socket, &named, only_named).await {
-            if with_agent(handle, target, socket, &key, machine).await? {
+            if with_agent(handle, target, socket, &key).await {
                 return Ok(());
             }
             tried.push((format!("the agent's key {} ({})", fingerprint(&key), comment.trim()), key));
+            check_is_open(handle, machine, &tried)?;
         }
     }
     let mut unusable = Vec::new();
@@ -50,16 +56,52 @@ pub async fn log_in(handle: &mut Handle<impl Handler>, target: &Target, machine:
         };
         let public = key.public_key().clone();
         let shown = handle.authenticate_publickey(&target.user, PrivateKeyWithHashAlg::new(Arc::new(key), None)).await;
-        if shown.map_err(|_| SshError::Lost { machine: machine.to_owned() })?.success() {
+        if shown.is_ok_and(|answer| answer.success()) {
             return Ok(());
         }
         tried.push((format!("{} ({})", path.display(), fingerprint(&public)), public));
+        check_is_open(handle, machine, &tried)?;
     }
     let machine = machine.to_owned();
     Err(match tried.is_empty() {
         true => SshError::NoKey { machine, unusable },
-        false => SshError::Refused { machine, tried: tried.into_iter().map(|(shown, _)| shown).collect::<Vec<_>>().join(", "), unusable },
+        false => SshError::Refused { machine, tried: listed(&tried), unusable },
     })
+}
+
+/// russh reports a connection that the machine has closed like a refused key.
+fn check_is_open(handle: &Handle<impl Handler>, machine: &str, tried: &[(String, PublicKey)]) -> Result<(), SshError> {
+    if handle.is_closed() { Err(SshError::Closed { machine: machine.to_owned(), tried: listed(tried) }) } else { Ok(()) }
+}
+
+fn listed(tried: &[(String, PublicKey)]) -> String {
+    tried.iter().map(|(shown, _)| shown.as_str()).collect::<Vec<_>>().join(", ")
+}
+
+/// Why a login with a key pair would fail.
+pub enum Unusable {
+    /// The agent does not have the key, and the file cannot be used for this reason.
+    CannotSign(String),
+    /// The public key is not that of the private key.
+    OtherPublicKey,
+}
+
+/// Checks, without a machine, that [`log_in`] can use the file `private` where the key `public` is authorized. `agent`: the SSH agent's
+/// socket. A public key that cannot be parsed is not compared.
+pub async fn check_pair(private: &Path, public: &str, agent: Option<PathBuf>) -> Result<(), Unusable> {
+    let named = Vec::from_iter(public_half(private));
+    let of_agent = match agent {
+        Some(socket) => on_tokio(async move { timeout(AGENT_MAX, agent_keys(&socket, &named, true)).await.unwrap_or_default() }).await,
+        None => Vec::new(),
+    };
+    let own = match of_agent.into_iter().next() {
+        Some((key, _)) => key,
+        None => load(private).map_err(Unusable::CannotSign)?.public_key().clone(),
+    };
+    match PublicKey::from_openssh(public.trim()) {
+        Ok(given) if given.key_data() != own.key_data() => Err(Unusable::OtherPublicKey),
+        _ => Ok(()),
+    }
 }
 
 /// Reads a private key. The error says why `disco` cannot use it, in a few words.
@@ -105,19 +147,10 @@ async fn agent_keys(socket: &Path, named: &[PublicKey], only_named: bool) -> Vec
 }
 
 /// Returns `false` if the machine refuses the key, or the agent does not sign with it.
-async fn with_agent(
-    handle: &mut Handle<impl Handler>,
-    target: &Target,
-    socket: &Path,
-    key: &PublicKey,
-    machine: &str,
-) -> Result<bool, SshError> {
-    let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return Ok(false) };
+async fn with_agent(handle: &mut Handle<impl Handler>, target: &Target, socket: &Path, key: &PublicKey) -> bool {
+    let Ok(mut agent) = AgentClient::connect_uds(socket).await else { return false };
     // Servers refuse RSA signatures that use SHA-1 (RFC 8332).
     let hash = matches!(key.algorithm(), Algorithm::Rsa { .. }).then_some(HashAlg::Sha512);
     let answer = handle.authenticate_publickey_with(&target.user, key.clone(), hash, &mut agent).await;
-    if handle.is_closed() {
-        return Err(SshError::Lost { machine: machine.to_owned() });
-    }
-    Ok(answer.is_ok_and(|answer| answer.success()))
+    answer.is_ok_and(|answer| answer.success())
 }

@@ -19,6 +19,8 @@ const UPLOAD_MAX: Duration = Duration::from_secs(600);
 const SETUP_MAX: Duration = Duration::from_secs(120);
 /// The pause between two attempts to connect.
 const TRY_AGAIN: Duration = Duration::from_millis(500);
+/// The pause after a failed login. sshd blocks an address whose logins fail more often (sshd_config(5), PerSourcePenalties).
+const LOG_IN_AGAIN: Duration = Duration::from_secs(5);
 /// How many lines of the daemon's log an error contains.
 const LOG_LINES_SHOWN: usize = 5;
 
@@ -102,13 +104,41 @@ impl Machine {
     /// # Errors
     /// As [`Session::connect`], or the machine does not run Linux, or there is no way to become root.
     pub async fn connect(target: Target, time_limit: Duration) -> Result<Machine, SshError> {
-        let started = Instant::now();
-        let session = loop {
-            match Session::connect(target.clone()).await {
-                Err(error) if error.may_pass() && started.elapsed() < time_limit => async_io::Timer::after(TRY_AGAIN).await,
-                connected => break connected?,
-            };
+        Machine::connect_while(target, time_limit, SshError::may_pass).await
+    }
+
+    /// Like [`Machine::connect`], for a machine that has never let the user in. Its SSH server may answer before the user has a key there,
+    /// so a refused login is repeated too. `turned_away` is called for the first login that fails in such a way.
+    pub async fn connect_to_new(target: Target, time_limit: Duration, turned_away: impl FnOnce(&SshError)) -> Result<Machine, SshError> {
+        let mut turned_away = Some(turned_away);
+        let may_pass = |error: &SshError| {
+            if let Some(tell) = turned_away.take_if(|_| error.is_turned_away()) {
+                tell(error);
+            }
+            error.may_pass() || error.is_turned_away() || matches!(error, SshError::Slow { .. })
         };
+        Machine::connect_while(target, time_limit, may_pass).await
+    }
+
+    async fn connect_while(target: Target, time_limit: Duration, mut may_pass: impl FnMut(&SshError) -> bool) -> Result<Machine, SshError> {
+        let started = Instant::now();
+        loop {
+            let pause = match Machine::greet(target.clone()).await {
+                Err(error) if started.elapsed() < time_limit && may_pass(&error) => {
+                    if error.is_turned_away() {
+                        LOG_IN_AGAIN
+                    } else {
+                        TRY_AGAIN
+                    }
+                }
+                connected => return connected,
+            };
+            async_io::Timer::after(pause).await;
+        }
+    }
+
+    async fn greet(target: Target) -> Result<Machine, SshError> {
+        let session = Session::connect(target).await?;
         let output = session.run("find out the machine's type", GREETING, Vec::new(), QUICK).await?;
         let mut lines = output.stdout.lines();
         let mut line = || lines.next().unwrap_or_default().trim().to_owned();

@@ -8,7 +8,7 @@
 pub mod error;
 pub mod host_key;
 pub mod known_hosts;
-mod login;
+pub mod login;
 pub mod machine;
 mod proxy;
 pub mod session;
@@ -18,5 +18,7 @@ pub mod target;
 mod thread;
 pub mod trust;
 
+#[cfg(test)]
+mod booting;
 #[cfg(test)]
 mod hostile;

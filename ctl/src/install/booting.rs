@@ -1,0 +1,67 @@
+//! Tests with an SSH server that answers before its machine has booted.
+
+use super::error::SshError;
+use super::host_key::HostKey;
+use super::machine::Machine;
+use super::target::{Keys, Target};
+use super::thread::on_tokio;
+use super::trust::Trust;
+use russh::keys::PrivateKey;
+use russh::server::{self, Auth};
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+/// What the server does with a login.
+#[derive(Clone, Copy)]
+enum Login {
+    /// Like Ubuntu while /run/nologin exists.
+    Close,
+    Refuse,
+}
+
+impl server::Handler for Login {
+    type Error = russh::Error;
+
+    async fn auth_publickey_offered(&mut self, _: &str, _: server::PublicKeyOffer<'_>) -> Result<Auth, russh::Error> {
+        match self {
+            Login::Close => Err(russh::Error::Disconnect),
+            Login::Refuse => Ok(Auth::reject()),
+        }
+    }
+}
+
+/// Connects to a server that treats one login after the other in these ways. Returns the client's error.
+fn connect(logins: &'static [Login], time_limit: Duration) -> SshError {
+    let (key, folder) = (HostKey::new(), tempfile::tempdir().expect("a temporary folder"));
+    let file = folder.path().join("key");
+    std::fs::write(&file, &key.private).expect("this test made the folder");
+    let keys = vec![PrivateKey::from_openssh(&key.private).expect("OpenSSH's format")];
+    let config = Arc::new(server::Config { keys, auth_rejection_time: Duration::ZERO, ..server::Config::default() });
+    let port = smol::block_on(on_tokio(async move {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port is free");
+        let port = listener.local_addr().expect("the socket is bound").port();
+        tokio::spawn(async move {
+            for login in logins {
+                let (stream, _) = listener.accept().await.expect("a client connects");
+                tokio::spawn(server::run_stream(config.clone(), stream, *login).await.expect("the client speaks SSH"));
+            }
+        });
+        port
+    }));
+    let (trust, keys) = (Trust::Given(vec![key.public]), Keys { file: Some(file), ..Keys::default() });
+    let target = Target { host: "127.0.0.1".into(), port, user: "ubuntu".into(), trust, keys, through: None };
+    smol::block_on(Machine::connect(target, time_limit)).err().expect("the server lets nobody in")
+}
+
+#[test]
+fn a_connection_that_is_closed_during_the_login_is_not_a_refused_key() {
+    let closed = connect(&[Login::Close], Duration::ZERO);
+    assert!(matches!(closed, SshError::Closed { .. }), "{closed:?}");
+}
+
+#[test]
+fn a_login_is_repeated_until_the_machine_decides_about_the_key() {
+    let refused = connect(&[Login::Close, Login::Refuse], Duration::from_secs(120));
+    assert!(matches!(refused, SshError::Refused { .. }), "{refused:?}");
+}
