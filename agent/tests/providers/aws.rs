@@ -217,8 +217,8 @@ fn resources_are_created_once_repaired_after_changes_and_all_deleted_at_the_end(
     }
     let refused = aws.ensure_key_pair(other).expect_err("another key pair has this name");
     assert!(refused.to_string().contains("fingerprint"), "{refused}");
-    let address = aws.ensure_address().expect("the address was created");
-    assert_eq!(aws.ensure_address().expect("the resource exists"), address);
+    let address = aws.ensure_address(None).expect("the address was created");
+    assert_eq!(aws.ensure_address(None).expect("the resource exists"), address);
 
     let mut first = there.first();
     first.parameters.insert(SPOT.into(), "false".into());
@@ -295,10 +295,37 @@ fn a_role_is_created_once_even_if_every_answer_is_lost() {
 }
 
 #[test]
+fn resources_that_aws_does_not_know_yet_are_awaited_and_created_once() {
+    let cloud = Cloud::start();
+    cloud.settings(r#"{"unknown_for": 2}"#);
+    // Without its answer, the client must find each new resource in a list.
+    for action in ["CreateSecurityGroup", "ImportKeyPair", "CreateInstanceProfile", "AllocateAddress"] {
+        cloud.fault(&format!(r#"{{"action": "{action}", "kind": "lose_reply", "times": 1}}"#));
+    }
+    let there = There::new(&cloud);
+    let aws = there.aws();
+    let key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIOMqqnkVzrm0SdG6UOoqKLsabgH5C9okWi0dh2l9GKJl me";
+    aws.ensure_key_pair(key).expect("the key pair was imported");
+    aws.ensure_profile(&there.parameters).expect("the role was created");
+    let address = aws.ensure_address(None).expect("the address was created");
+    let launched = (0..3).find_map(|_| aws.launch_first(&there.first()).ok()).expect("the third launch knows the group");
+    aws.point_address(&address.allocation, &launched.id).expect("the address was attached");
+    let again = aws.ensure_address(None).expect("the address exists");
+    assert_eq!((again.allocation, again.instance), (address.allocation, Some(launched.id)));
+
+    // A later run has stored an address that the list does not show.
+    let other = AwsProvider::with_client(cloud.client("AWS"), ClusterId(7), "other".into());
+    let stored = other.client().allocate_address(&tags::of_cluster(ClusterId(7), "other")).expect("EC2 allocates it").allocation;
+    assert_eq!(other.ensure_address(Some(&stored)).expect("the address exists").allocation, stored);
+    cloud.settings(r#"{"unknown_for": 0}"#);
+    assert_eq!(aws.client().describe_addresses(&[]).expect("EC2 answers").len(), 2, "each cluster must have one address");
+}
+
+#[test]
 fn a_given_role_needs_no_permission_to_read_roles() {
     let cloud = Cloud::start();
     let there = There::new(&cloud);
-    there.aws().ensure_address().expect("the address was created");
+    there.aws().ensure_address(None).expect("the address was created");
     let passes = AwsProvider::with_client(cloud.client("PASSER"), there.cluster, "demo".into());
     let refused = passes.delete_all(false, &mut |_| {}).expect_err("this key must not read roles");
     assert!(refused.to_string().contains("role"), "{refused}");

@@ -3,10 +3,12 @@
 
 use crate::args::Global;
 use crate::folder::context::Context;
+use crate::provider::aws::type_with_program;
 use crate::terminal::message::{Exit, Failure};
 use crate::terminal::out::{Out, now_ms};
 use crate::terminal::text::plain;
 use agent::drivers::pki::{Authority, ImageFiles, JoinToken, ca_digest, random_bytes};
+use agent::drivers::provider::aws::site::INSTANCE_TYPE;
 use agent::model::ids::ClusterId;
 use agent::model::project::Project;
 use std::fs::{self, DirBuilder, OpenOptions};
@@ -109,11 +111,12 @@ pub fn files(global: &Global, provider: &str) -> Result<Prepared, Failure> {
 /// # Errors
 /// One of the files already exists. In that case, the folder stays unchanged.
 pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> Result<Exit, Failure> {
-    let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     if let Some(folder) = &global.dir {
         fs::create_dir_all(folder).map_err(|e| Failure::error(format!("cannot make the folder {}", folder.display())).caused_by(&e))?;
     }
     let context = Context::new(global)?;
+    let own: Vec<(&str, String)> = own.iter().map(|(name, text)| (*name, for_own_programs(&context, name, text))).collect();
+    let files: Vec<(&str, &str)> = own.iter().map(|(name, text)| (*name, text.as_str())).chain(COMMON).collect();
     // If the folder has a .gitignore already, that file stays as it is.
     let ignored = fs::read_to_string(context.folder.join(GITIGNORE)).ok();
     if ignored.as_ref().is_some_and(|text| !text.contains(".disco")) {
@@ -133,6 +136,15 @@ pub fn write(global: &Global, out: Out, own: &[(&str, String)], next: &str) -> R
     out.say(format!("wrote {} in {}", files.iter().map(|(name, _)| *name).collect::<Vec<_>>().join(", "), context.folder.display()));
     out.say(format!("next: {next}"));
     Ok(Exit::Done)
+}
+
+/// The example for AWS has ARM machines, which cost least. A user who has no `discod` for them gets another instance type.
+fn for_own_programs(context: &Context, name: &str, text: &str) -> String {
+    let option = |kind: &str| format!("instance_type: \"{kind}\"");
+    match type_with_program(context) {
+        Some(kind) if name == "client.js" => text.replace(&option(INSTANCE_TYPE), &option(kind)),
+        _ => text.to_owned(),
+    }
 }
 
 #[cfg(test)]

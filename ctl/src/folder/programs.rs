@@ -56,12 +56,17 @@ impl Places {
     /// # Errors
     /// There is no such program, or it cannot be read.
     pub fn find(&self, arch: &str) -> Result<Program, Failure> {
+        read(&self.locate(arch)?)
+    }
+
+    /// Like [`Places::find`], but does not read the whole program.
+    pub fn locate(&self, arch: &str) -> Result<PathBuf, Failure> {
         let arch = canonical(arch);
         let candidates = self.candidates(arch);
         let mut others = Vec::new();
         for path in &candidates {
             match machine_of(path) {
-                Some(found) if found == arch => return read(path),
+                Some(found) if found == arch => return Ok(path.clone()),
                 Some(found) => others.push(format!("{} is for {found}", path.display())),
                 None => {}
             }

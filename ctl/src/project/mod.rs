@@ -177,6 +177,11 @@ pub trait Site: Sync {
         None
     }
 
+    /// What would stop the first bootstrap, as far as this machine can tell. `key_pair`: the arguments of `set_key_pair`.
+    async fn obstacles(&self, _context: &Context, _wish: &Value, _key_pair: Option<&(String, String)>) -> Vec<Failure> {
+        Vec::new()
+    }
+
     /// Changes the stored launch parameters so that new machines fetch these programs (architecture, SHA-256). Returns all launch
     /// parameters. `None`: machines of this provider fetch no program.
     fn launches_with(&self, _context: &Context, _programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {

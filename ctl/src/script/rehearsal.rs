@@ -23,6 +23,8 @@ const NOWHERE: &str = "0.0.0.0";
 struct Asked {
     /// The arguments of `start_instance`.
     wish: Value,
+    /// The arguments of `set_key_pair`: the private and the public key.
+    key_pair: Option<(String, String)>,
     nodes: u32,
 }
 
@@ -47,6 +49,11 @@ impl HostOps for Stand {
                 asked.wish = args.clone();
                 asked.nodes = asked.nodes.max(1);
                 json!({ "id": "(new)", "address": NOWHERE, "private_address": NOWHERE, "state": "pending" })
+            }
+            "cluster.set_key_pair" => {
+                let text = |name: &str| args[name].as_str().unwrap_or_default().to_owned();
+                asked.key_pair = Some((text("private"), text("public")));
+                Value::Null
             }
             "cluster.attach_ip" | "cluster.primary_ip" => NOWHERE.into(),
             "cluster.scale" => {
@@ -77,12 +84,18 @@ pub async fn run(context: &Context, out: Out) -> Result<Exit, Failure> {
         Options::read(&value).ok_or_else(|| Failure::negative("cannot plan").because("init() of client.js returned no cluster"))?;
     host.call("bootstrap", vec![Arg::Handle], &stand).await.map_err(failed)?;
     let asked = stand.asked.into_inner();
+    let site = site_of(&options.provider)?;
+    if !asked.wish.is_null() {
+        for obstacle in site.obstacles(context, &asked.wish, asked.key_pair.as_ref()).await {
+            out.say(format!("warning: `disco bootstrap` would stop: {}", obstacle.in_one_line()));
+        }
+    }
     if out.json {
         let nodes = asked.nodes;
         return out.document(&json!({ "cluster": options.name, "provider": options.provider, "nodes": nodes })).map(|()| Exit::Changes);
     }
     out.say(format!("there is no cluster yet; `disco bootstrap` would create `{}`:", plain(&options.name)));
-    match site_of(&options.provider)?.bill(&asked.wish, asked.nodes) {
+    match site.bill(&asked.wish, asked.nodes) {
         Some(bill) => out.data(bill)?,
         None => out.data(format!("+ {} nodes on the {} provider, at no cost\n", asked.nodes, options.provider))?,
     }

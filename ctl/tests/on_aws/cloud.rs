@@ -183,6 +183,10 @@ impl<'a> Project<'a> {
         Some(node["instance"].as_str()?.to_owned())
     }
 
+    pub fn path(&self, file: &str) -> PathBuf {
+        self.folder.path().join(file)
+    }
+
     pub fn disco_folder(&self) -> PathBuf {
         self.folder.path().join(".disco")
     }

@@ -5,6 +5,7 @@
 mod bucket;
 mod cloud;
 mod disks;
+mod first;
 #[path = "../common/image.rs"]
 mod image;
 #[path = "../common/input.rs"]

@@ -17,7 +17,7 @@ export async function bootstrap(cluster) {
     // Each step is done only once: if `disco bootstrap` was interrupted, run it again to continue.
     const key = ENV.SSH_KEY ?? "~/.ssh/id_ed25519";
     await cluster.set_key_pair({ private: key, public: `${key}.pub` });
-    await cluster.start_instance({ instance_type: "t4g.micro" }); // the newest Ubuntu LTS for ARM
+    await cluster.start_instance({ instance_type: "t4g.micro" }); // with the newest Ubuntu LTS
     const ip = await cluster.attach_ip();
     console.log(`the cluster is at ${ip}`);
     await cluster.ssh_install();

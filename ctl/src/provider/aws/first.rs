@@ -1,6 +1,7 @@
 //! Installs a node on the first machine over SSH. Port 22 is closed again afterwards.
 
 use super::{Notes, failed, host, provider};
+use crate::install::error::SshError;
 use crate::install::machine::Machine;
 use crate::install::target::{Keys, Target};
 use crate::install::trust::Trust;
@@ -14,7 +15,7 @@ use agent::model::instance::{InstanceSeen, parameter as shared};
 use proto::v1::{self, write_request};
 use std::time::Duration;
 
-/// How long to wait for a running machine's SSH server to answer.
+/// How long to wait until a running machine lets the user log in.
 const BOOT_MAX: Duration = Duration::from_secs(240);
 /// The step's name in the journal.
 const STEP: &str = "ssh_install";
@@ -23,15 +24,23 @@ const ARCHITECTURES: [(&str, &str); 2] = [("aarch64", parameter::PROGRAM_SHA256_
 /// `cluster.ssh_install()`: installs a node on the first machine. That node creates the cluster. Installs nothing if this folder has a
 /// certificate.
 pub async fn ssh_install(project: &mut Project) -> Result<(), Failure> {
-    let group = Notes::read(&project.context)?.parameters.get(parameter::GROUP).cloned();
-    let Some(group) = group else {
+    let notes = Notes::read(&project.context)?;
+    let Some(group) = notes.parameters.get(parameter::GROUP).cloned() else {
         return Err(Failure::error("no instance was started yet").hint("call `await cluster.start_instance()` first"));
     };
     project.begin(STEP)?;
     let installed = if project.client()?.is_none() { install(project, &group).await } else { Ok(()) };
     // The step is complete only when the port is closed.
-    let outcome = close_after(project, &group, installed);
+    let outcome = close_after(project, &group, installed).map_err(|failure| still_costs(project, &notes, failure));
     project.end(STEP, outcome, |()| String::new())
+}
+
+/// Tells the user that this failure leaves a machine running, if one was launched. Returns the failure.
+pub fn still_costs(project: &Project, notes: &Notes, failure: Failure) -> Failure {
+    if let Some(id) = &notes.first {
+        project.progress.line(format!("instance {id} stays and costs money: `disco bootstrap` continues with it, `disco destroy` ends it"));
+    }
+    failure
 }
 
 /// Allows the machine that runs `disco` to connect to port 22. If that machine's address cannot be determined, allows all addresses that
@@ -77,10 +86,23 @@ async fn install(project: &mut Project, group: &str) -> Result<(), Failure> {
     let address = reached(&aws, &notes, &first)?;
     let target = target(&notes, address.clone());
     let shown = target.shown();
-    let machine = Machine::connect(target, BOOT_MAX).await.map_err(|e| {
+    // The first login replaces the host key.
+    let connected = if notes.host_key.is_some() {
+        let tell = |error: &SshError| {
+            project.progress.line(format!("{error}; trying again for up to {} s, because it may still be booting", BOOT_MAX.as_secs()));
+        };
+        Machine::connect_to_new(target, BOOT_MAX, tell).await
+    } else {
+        Machine::connect(target, BOOT_MAX).await
+    };
+    let machine = connected.map_err(|e| {
         let failure = e.failure(format!("cannot log in to {shown}"));
         let outside = "if your SSH connections come from another address because of a proxy or VPN, run disco without the proxy or VPN";
-        if e.may_pass() { failure.because(format!("port 22 is open only for {from}")).hint(outside) } else { failure }
+        if e.may_pass() && !e.is_turned_away() {
+            failure.because(format!("port 22 is open only for {from}")).hint(outside)
+        } else {
+            failure
+        }
     })?;
     exchange_host_key(project, &machine).await?;
     let found = machine.look().await.map_err(|e| e.failure("cannot find out what is installed"))?;
@@ -126,8 +148,8 @@ fn first_instance(project: &mut Project, notes: &Notes) -> Result<InstanceSeen, 
 /// own public address does not work, although EC2 may still list it. When the cluster's address moves to another instance, the first
 /// instance has its own address again.
 fn reached(aws: &AwsProvider, notes: &Notes, first: &InstanceSeen) -> Result<String, Failure> {
-    if notes.parameters.contains_key(shared::ADDRESS) {
-        let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;
+    if let Some(known) = notes.parameters.get(shared::ADDRESS) {
+        let address = aws.ensure_address(Some(known)).map_err(failed("cannot look for the public address"))?;
         if address.instance.as_ref() == Some(&first.id) {
             return Ok(address.ip.to_string());
         }
@@ -148,7 +170,7 @@ async fn exchange_host_key(project: &Project, machine: &Machine) -> Result<(), F
     if Notes::read(&project.context)?.host_key.is_none() {
         return Ok(());
     }
-    let wrong = |e: crate::install::error::SshError| e.failure("cannot exchange the host key");
+    let wrong = |e: SshError| e.failure("cannot exchange the host key");
     let new = machine.prepare_host_key().await.map_err(wrong)?;
     Notes::change(&project.context, |notes| {
         if !notes.pinned.contains(&new) {

@@ -21,6 +21,8 @@ use std::time::Duration;
 
 /// How long the SSH server may take to answer. The port was opened a moment ago, and the machine may still be booting.
 const ANSWER_MAX: Duration = Duration::from_secs(90);
+/// How long a booting machine may turn all users away. A key that was sent is valid for a minute.
+const LOGIN_MAX: Duration = Duration::from_secs(40);
 /// The file in `.disco/` that holds the private key during the login.
 const KEY_FILE: &str = "login.key";
 
@@ -54,7 +56,7 @@ pub async fn through_account(context: &Context, aws: &AwsProvider, instance: &In
     // Some images lack EC2 Instance Connect. Such machines accept the key pair that they were launched with, and the user may still have
     // that key.
     let keys = Keys { usual: [vec![path.clone()], Keys::usual_files()].concat(), only_files: true, ..Keys::of_this_user(None) };
-    let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, Duration::ZERO).await;
+    let machine = Machine::connect(Target { trust: Trust::Given(vec![host_key]), keys, ..target }, LOGIN_MAX).await;
     // Ignore an error here, because the key expires after a minute.
     let _ = std::fs::remove_file(path);
     let machine = machine.map_err(|e| e.failure(&cannot))?;

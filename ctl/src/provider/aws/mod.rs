@@ -4,23 +4,28 @@
 //! `disco` creates the first machine and what it needs (security group, role, address), and installs a node on it over SSH. The
 //! leader launches all later machines.
 //!
-//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `first` installs the first
-//! machine, and `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and
-//! `login` get access to a cluster whose folder is lost.
+//! `notes` stores the parameters in the folder, `changes` compares the AWS resources with their desired state, `preconditions` checks
+//! what the installation needs before anything costs money, `address` attaches the public address, `first` installs the first machine, and
+//! `end` removes everything. `end` also checks that the credentials are those of the cluster's account. `take_over` and `login` get access
+//! to a cluster whose folder is lost.
 
+mod address;
 mod changes;
 mod end;
 mod first;
 mod login;
 mod notes;
+mod preconditions;
 mod prices;
 mod take_over;
+
+pub use preconditions::type_with_program;
 
 use notes::Notes;
 
 use crate::cluster::client::{Roster, TimeLimits, distinct};
 use crate::cluster::ready;
-use crate::folder::context::{ClusterFile, Context, read_small};
+use crate::folder::context::{ClusterFile, Context};
 use crate::folder::programs::Program;
 use crate::project::options::Options;
 use crate::project::{Project, Site, disks::Mode, reached_at};
@@ -28,7 +33,7 @@ use crate::provider::revive::{self, Again};
 use crate::terminal::message::Failure;
 use agent::drivers::artifacts::Digest;
 use agent::drivers::provider::{
-    AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError, aws::parameter, aws::site::MachineChoice,
+    AwsProvider, FirstLaunch, Launched, Provider as Machines, ProviderError, aws::is_too_early, aws::parameter, aws::site::MachineChoice,
 };
 use agent::model::ids::ClusterId;
 use agent::model::instance::{InstanceSeen, InstanceState, parameter as shared};
@@ -39,8 +44,8 @@ use std::time::{Duration, Instant};
 
 /// How long to wait until an instance is running and has an address.
 const RUNNING_MAX: Duration = Duration::from_secs(300);
-/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new IAM role.
-const ROLE_MAX: Duration = Duration::from_secs(60);
+/// How long to retry a launch. Retries are needed because EC2 takes a few seconds to accept a new role, security group or key pair.
+const UNKNOWN_MAX: Duration = Duration::from_secs(60);
 /// How long to wait for a leader to answer after instances were started. This includes the time that they take to boot.
 const BOOT_MAX: Duration = Duration::from_secs(180);
 const LOOK_AGAIN: Duration = Duration::from_secs(1);
@@ -128,7 +133,7 @@ impl Site for Aws {
     }
 
     async fn set_key_pair(&self, project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
-        set_key_pair(project, private, public)
+        set_key_pair(project, private, public).await
     }
 
     async fn start_instance(&self, project: &mut Project, args: &Value) -> Result<Value, Failure> {
@@ -140,11 +145,11 @@ impl Site for Aws {
     }
 
     fn attach_ip(&self, project: &mut Project) -> Result<String, Failure> {
-        attach_ip(project)
+        address::attach_ip(project)
     }
 
     fn primary_ip(&self, project: &mut Project) -> Result<String, Failure> {
-        primary_ip(project)
+        address::primary_ip(project)
     }
 
     async fn scale(&self, project: &mut Project, options: Option<&Options>, nodes: u32) -> Result<v1::WriteReply, Failure> {
@@ -195,6 +200,10 @@ impl Site for Aws {
         Some(prices::bill(&wish(args), nodes))
     }
 
+    async fn obstacles(&self, context: &Context, args: &Value, key_pair: Option<&(String, String)>) -> Vec<Failure> {
+        preconditions::foreseen(context, &wish(args), key_pair).await
+    }
+
     fn launches_with(&self, context: &Context, programs: &[(String, String)]) -> Result<Option<BTreeMap<String, String>>, Failure> {
         if !context.file(notes::FILE).exists() || Notes::read(context)?.taking_over {
             return Ok(None);
@@ -216,20 +225,17 @@ async fn start_again(project: &mut Project, round: &[InstanceSeen]) -> Result<()
 }
 
 /// `cluster.set_key_pair({ private, public })`: `private` is a file path. `public` is either a file path or the key itself.
-fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
+async fn set_key_pair(project: &mut Project, private: &str, public: &str) -> Result<(), Failure> {
     // Skip this step after a takeover: only the installation of the first machine needs the key, and the key may have been lost with the
     // old folder.
     if project.has_taken_over() {
         return Ok(());
     }
-    let key = project.context.private_key(private)?;
-    let line = match public.starts_with("ssh-") {
-        true => public.to_owned(),
-        false => {
-            let path = project.context.place(public);
-            read_small(&path)?.ok_or_else(|| Failure::error(format!("cannot find the public key {}", path.display())))?
-        }
-    };
+    let (key, line) = preconditions::key_pair(&project.context, private, public)?;
+    // A folder with a certificate logs in no more.
+    if project.client()?.is_none() {
+        preconditions::can_log_in(&key, &line).await?;
+    }
     let aws = provider(project)?;
     project.begin("set_key_pair")?;
     let outcome = aws.ensure_key_pair(line.trim()).map_err(failed("cannot import the key pair into EC2"));
@@ -346,8 +352,14 @@ async fn until_running(project: &mut Project, aws: &AwsProvider, id: &str) -> Re
 fn settle(project: &mut Project, aws: &AwsProvider, args: &Value) -> Result<Notes, Failure> {
     let context = project.context.clone();
     let mut notes = Notes::read(&context)?;
-    if !notes.parameters.contains_key(parameter::IMAGE) {
-        let resolved = aws.resolve(&wish(args)).map_err(failed("cannot choose an instance type and image"))?;
+    let wish = wish(args);
+    if notes.parameters.contains_key(parameter::IMAGE) {
+        preconditions::has_program(&context, &notes.parameters).map_err(|failure| first::still_costs(project, &notes, failure))?;
+    } else {
+        preconditions::has_key_pair(&wish, notes.key.is_some())?;
+        let resolved = aws.resolve(&wish).map_err(failed("cannot choose an instance type and image"))?;
+        // Check before the choice is stored, so that the user can still choose another type.
+        preconditions::has_program(&context, &resolved).map_err(|failure| preconditions::or_another_type(&context, failure))?;
         notes = Notes::change(&context, |notes| notes.parameters.extend(resolved))?;
         let value_of = |name: &str| notes.parameters.get(name).cloned().unwrap_or_default();
         let kind = value_of(parameter::INSTANCE_TYPE);
@@ -431,51 +443,11 @@ async fn launch(project: &mut Project, aws: &AwsProvider, mut notes: Notes) -> R
             notes = Notes::change(&project.context, |notes| notes.first_on_demand = true)?;
             continue;
         }
-        let young_role = !error.is_final() && error_text(&error).contains("Instance Profile") && started.elapsed() < ROLE_MAX;
-        if !young_role {
+        if !is_too_early(&error) || started.elapsed() > UNKNOWN_MAX {
             return Err(failed("cannot launch the first instance")(error));
         }
         async_io::Timer::after(LOOK_AGAIN).await;
     }
-}
-
-fn error_text(error: &ProviderError) -> String {
-    std::error::Error::source(error).map_or_else(|| error.to_string(), ToString::to_string)
-}
-
-/// `cluster.attach_ip()`: a public address that stays the same. The address points to the first machine until the leader reassigns it.
-fn attach_ip(project: &mut Project) -> Result<String, Failure> {
-    project.begin("attach_ip")?;
-    let outcome = attach(project);
-    project.end("attach_ip", outcome, String::clone)
-}
-
-fn attach(project: &mut Project) -> Result<String, Failure> {
-    let aws = provider(project)?;
-    let address = aws.ensure_address().map_err(failed("cannot get a public address"))?;
-    let known = Notes::read(&project.context)?.parameters.get(shared::ADDRESS) == Some(&address.allocation);
-    Notes::change(&project.context, |notes| {
-        notes.parameters.insert(shared::ADDRESS.into(), address.allocation.clone());
-    })?;
-    if address.instance.is_none() {
-        let first = project.first_instance()?;
-        aws.attach(&[first.id], &address.allocation).map_err(failed("cannot attach the public address"))?;
-    }
-    if !known {
-        project.progress.line(format!("public address {} now points to the cluster", address.ip));
-    }
-    Ok(address.ip.to_string())
-}
-
-/// `cluster.primary_ip()`: the address from `attach_ip()`, or the first machine's own address if there is none.
-fn primary_ip(project: &mut Project) -> Result<String, Failure> {
-    let aws = provider(project)?;
-    if Notes::read(&project.context)?.parameters.contains_key(shared::ADDRESS) {
-        let address = aws.ensure_address().map_err(failed("cannot look for the public address"))?;
-        return Ok(address.ip.to_string());
-    }
-    let seen = project.first_instance()?;
-    Ok(host(if seen.public_address.is_empty() { &seen.address } else { &seen.public_address }).to_owned())
 }
 
 /// Gives the cluster the launch parameters and the number of nodes, and waits until that many nodes are ready.

@@ -36,11 +36,22 @@ pub fn launch_error(source: Error) -> ProviderError {
                 | SubnetNotFound
                 | Unsupported
         );
-        // A new instance profile takes some seconds to propagate within AWS, so an error about the profile is not final.
-        let young = source.to_string().contains("Instance Profile");
-        (asks_wrongly && !young) || code.is_capacity()
+        (asks_wrongly && !is_about_profile(&source)) || code.is_capacity()
     });
     ProviderError::Cloud { what: LAUNCH.into(), is_final: is_final && !source.is_ambiguous(), source: Box::new(source) }
+}
+
+/// A new instance profile takes some seconds to propagate within AWS. EC2 has no code of its own for an unknown profile.
+fn is_about_profile(error: &Error) -> bool {
+    error.to_string().contains("Instance Profile")
+}
+
+/// Whether a launch was refused because EC2 does not know its security group, key pair or instance profile. If these were created a moment
+/// ago, the same launch succeeds later.
+pub fn is_too_early(error: &ProviderError) -> bool {
+    use ErrorCode::{GroupIdNotFound, GroupNotFound, KeyPairNotFound};
+    let ProviderError::Cloud { source, .. } = error else { return false };
+    matches!(source.code(), Some(GroupNotFound | GroupIdNotFound | KeyPairNotFound)) || is_about_profile(source)
 }
 
 /// Whether the failed operation `what` is a launch.

@@ -13,7 +13,7 @@ pub mod site;
 pub mod tags;
 mod user_data;
 
-pub use error::{is_about_disks, is_denied, is_launch, remedy};
+pub use error::{is_about_disks, is_denied, is_launch, is_too_early, remedy};
 pub use user_data::{section, user_data};
 
 use super::{Capabilities, Drift, FirstLaunch, Launched, Provider, ProviderError, first_operation};

@@ -2,6 +2,7 @@
 
 use super::super::{AwsProvider, error::aws_error, parameter, tags};
 use super::disk_policy::included_speed;
+use super::young::{until_known, until_listed};
 use crate::drivers::provider::ProviderError;
 use sigv4_ec2::{Error, InstanceProfile, PublicKey};
 use std::collections::BTreeMap;
@@ -25,7 +26,7 @@ impl AwsProvider {
             return Err(ProviderError::Answer { what });
         }
         match self.client.import_key_pair(&name, &key, &self.own_tags()) {
-            Err(error) if error.is_duplicate() => match self.key_pair()? {
+            Err(error) if error.is_duplicate() => match until_listed(|| self.key_pair(), Option::is_some)? {
                 Some(known) if key.has_fingerprint(&known.fingerprint) => Ok(name),
                 _ => Err(aws_error("import the key pair", error)),
             },
@@ -52,13 +53,13 @@ impl AwsProvider {
                 made => drop(made.map_err(wrong)?),
             }
         }
-        self.limit_role(launch)?;
+        until_known(|| self.client.put_role_policy(&name, POLICY, &self.policy(launch))).map_err(wrong)?;
         let profile = match self.client.instance_profile(&name).map_err(wrong)? {
             Some(profile) => profile,
             None => self.make_profile(&name).map_err(wrong)?,
         };
         if !profile.roles.contains(&name) {
-            self.add_role(&name).map_err(wrong)?;
+            until_known(|| self.add_role(&name)).map_err(wrong)?;
         }
         Ok(name)
     }
@@ -73,7 +74,7 @@ impl AwsProvider {
     /// function returns the existing profile.
     fn make_profile(&self, name: &str) -> Result<InstanceProfile, Error> {
         match self.client.create_instance_profile(name, &self.own_tags()) {
-            Err(error) if error.is_duplicate() => self.client.instance_profile(name)?.ok_or(error),
+            Err(error) if error.is_duplicate() => until_listed(|| self.client.instance_profile(name), Option::is_some)?.ok_or(error),
             made => made,
         }
     }

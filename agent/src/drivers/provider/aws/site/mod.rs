@@ -9,6 +9,7 @@ mod drift;
 mod identity;
 mod network;
 mod same_name;
+mod young;
 
 pub use drift::{drift, repair};
 pub use network::PortChanges;

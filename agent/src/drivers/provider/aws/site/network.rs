@@ -1,6 +1,7 @@
 //! The security group and the public address.
 
 use super::super::{AwsProvider, error::aws_error, tags};
+use super::young::{until_known, until_listed};
 use crate::{
     drivers::provider::ProviderError,
     model::{node::PORT, open_port::OpenPort},
@@ -61,8 +62,12 @@ impl AwsProvider {
             None => self.make_group(vpc)?,
         };
         let among_themselves = Rule::tcp(PORT, Peer::Group(id.clone()));
-        self.client.authorize_ingress(&id, &[among_themselves]).map_err(|e| aws_error("open the port between nodes", e))?;
+        self.authorize(&id, &[among_themselves], "open the port between nodes")?;
         Ok(id)
+    }
+
+    fn authorize(&self, group: &str, rules: &[Rule], what: &str) -> Result<(), ProviderError> {
+        until_known(|| self.client.authorize_ingress(group, rules)).map_err(|e| aws_error(what, e))
     }
 
     fn make_group(&self, vpc: Option<&str>) -> Result<String, ProviderError> {
@@ -71,8 +76,9 @@ impl AwsProvider {
             Ok(id) => Ok(id),
             // The group was created by an earlier delivery of this same request, or by an earlier run that crashed.
             Err(error) if error.is_duplicate() => {
-                let named = sigv4_ec2::Filter::new("group-name", [name.clone()]);
-                let found = self.client.describe_security_groups(&[], &[named]).map_err(|e| aws_error("look for the security group", e))?;
+                let named = [sigv4_ec2::Filter::new("group-name", [name.clone()])];
+                let found = until_listed(|| self.client.describe_security_groups(&[], &named), |found| !found.is_empty());
+                let found = found.map_err(|e| aws_error("look for the security group", e))?;
                 let own_group = found.into_iter().find(|group| tags::cluster_of(&group.tags) == Some(self.cluster));
                 own_group.map(|group| group.id).ok_or_else(|| ProviderError::Answer {
                     what: format!("there is another security group `{name}`, which this cluster did not create"),
@@ -85,7 +91,7 @@ impl AwsProvider {
     /// Lets these addresses reach the nodes' port.
     pub fn open_port(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(PORT, peer(range))).collect();
-        self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open the nodes' port", e))
+        self.authorize(group, &rules, "open the nodes' port")
     }
 
     /// Returns the changes that are needed so that exactly these ports are open to all addresses.
@@ -106,7 +112,7 @@ impl AwsProvider {
     /// Lets these addresses reach port 22. This is needed only to install the first node, and to take over an existing cluster.
     pub fn open_ssh(&self, group: &str, from: &[String]) -> Result<(), ProviderError> {
         let rules: Vec<Rule> = from.iter().map(|range| Rule::tcp(SSH, peer(range))).collect();
-        self.client.authorize_ingress(group, &rules).map_err(|e| aws_error("open port 22", e))
+        self.authorize(group, &rules, "open port 22")
     }
 
     /// The address from which this machine reaches Amazon, as a range that contains only this address.
@@ -130,34 +136,58 @@ impl AwsProvider {
 
     /// Closes port 22 for all addresses.
     pub fn close_ssh(&self, group: &str) -> Result<(), ProviderError> {
-        let found =
-            self.client.describe_security_groups(&[group.to_owned()], &[]).map_err(|e| aws_error("look for the security group", e))?;
+        let found = until_known(|| self.client.describe_security_groups(&[group.to_owned()], &[]));
+        let found = found.map_err(|e| aws_error("look for the security group", e))?;
         let open: Vec<Rule> = found.into_iter().flat_map(|group| group.ingress).filter(|rule| rule.lets_in_tcp(SSH)).collect();
-        self.client.revoke_ingress(group, &open).map_err(|e| aws_error("close port 22", e))
+        until_known(|| self.client.revoke_ingress(group, &open)).map_err(|e| aws_error("close port 22", e))
     }
 
-    /// Returns the cluster's public address, allocating one if needed. If an answer from EC2 was lost, several addresses may have been
-    /// allocated. This function releases the extra ones unless they are in use.
-    pub fn ensure_address(&self) -> Result<PublicAddress, ProviderError> {
-        let mut found = self.addresses()?;
+    /// Returns the cluster's public address, allocating one if needed. `known` is the allocation that an earlier call has returned; it is
+    /// replaced only if EC2 does not list it within a minute. If an answer from EC2 was lost, several addresses may have been allocated.
+    /// This function releases the extra ones unless they are in use.
+    pub fn ensure_address(&self, known: Option<&str>) -> Result<PublicAddress, ProviderError> {
+        let mut found = match known {
+            Some(allocation) => self.addresses_with(allocation)?,
+            None => self.addresses()?,
+        };
         if found.is_empty() {
-            match self.client.allocate_address(&self.own_tags()) {
-                Ok(address) => found.push(address),
-                Err(error) if error.is_ambiguous() => {
-                    found = self.addresses()?;
-                    if found.is_empty() {
-                        return Err(aws_error("get a public address", error));
-                    }
-                }
-                Err(error) => return Err(aws_error("get a public address", error)),
-            }
+            found = self.allocate()?;
         }
-        found.sort_by(|a, b| (a.instance.is_none(), &a.allocation).cmp(&(b.instance.is_none(), &b.allocation)));
+        found.sort_by_key(|address| (address.instance.is_none(), Some(address.allocation.as_str()) != known, address.allocation.clone()));
         for extra in found.drain(1..).filter(|address| address.instance.is_none()) {
             self.client.release_address(&extra.allocation).map_err(|e| aws_error("release a public address", e))?;
         }
         let kept = found.remove(0);
         Ok(PublicAddress { allocation: kept.allocation, ip: kept.public, instance: kept.instance })
+    }
+
+    /// Allocates an address, and returns all addresses of the cluster: at least one. Waits until EC2 lists the new address, because the
+    /// next search would otherwise allocate another one.
+    fn allocate(&self) -> Result<Vec<Address>, ProviderError> {
+        match self.client.allocate_address(&self.own_tags()) {
+            Ok(address) => {
+                let found = self.addresses_with(&address.allocation)?;
+                Ok(if found.is_empty() { vec![address] } else { found })
+            }
+            Err(error) if error.is_ambiguous() => {
+                let found = until_listed(|| self.addresses(), |found| !found.is_empty())?;
+                if found.is_empty() { Err(aws_error("get a public address", error)) } else { Ok(found) }
+            }
+            Err(error) => Err(aws_error("get a public address", error)),
+        }
+    }
+
+    /// Points the address to an instance; both may be new. Waits until EC2 lists the change, because the list decides at which address
+    /// `disco` logs in.
+    pub fn point_address(&self, allocation: &str, instance: &str) -> Result<(), ProviderError> {
+        until_known(|| self.client.associate_address(allocation, instance)).map_err(|e| aws_error("attach the public address", e))?;
+        let is_attached = |address: &Address| address.allocation == allocation && address.instance.is_some();
+        until_listed(|| self.addresses(), |found| found.iter().any(is_attached)).map(drop)
+    }
+
+    /// The cluster's addresses, as soon as this one is among them.
+    fn addresses_with(&self, allocation: &str) -> Result<Vec<Address>, ProviderError> {
+        until_listed(|| self.addresses(), |found| found.iter().any(|address| address.allocation == allocation))
     }
 
     pub(super) fn addresses(&self) -> Result<Vec<Address>, ProviderError> {
