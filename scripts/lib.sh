@@ -58,6 +58,17 @@ chaos() {
     cargo test --workspace --locked --test chaos -- "$@"
 }
 
+# Installs and builds what the tests in ctl/tests/docker need.
+build_for_docker_tests() {
+    install_missing python3 python3 /bin/busybox busybox-static ip iproute2 nft nftables nsenter util-linux mount mount &&
+        cargo build --workspace --bins --locked
+}
+# docker_test NAME ARGUMENT ...: runs one of these tests with the debug build. Root must leave no compiled Python in the clone.
+docker_test() {
+    as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${CARGO_TARGET_DIR:-$root/target}/debug" \
+        PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
+}
+
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
 # our own crates; `keep_crates` stores them. Clones never share one target folder. cargo would tell the two clones' versions of a package
 # apart only by file times, so it could use a program that was built from the other clone.

@@ -1,0 +1,119 @@
+"""What the tests in this folder share: namespaces of their own, a small world in them, and ways to run programs."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+import time
+from collections.abc import Callable
+from contextlib import ExitStack, suppress
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[3]
+MACHINE, OUTSIDE = "192.0.2.1", "192.0.2.2"  # the name server is on the machine; it knows only outside.test
+PATIENCE = 90  # seconds for something that is expected to happen, on a busy machine
+COMMAND_SECONDS = 300
+
+
+class Failed(Exception):
+    """A command has failed, or something expected has not happened."""
+
+
+def run(*command: str | Path, cwd: Path | None = None, stdin: bytes = b"", limit: float = COMMAND_SECONDS, errors: bool = False) -> str:
+    """Returns what the command prints, or raises Failed with it. `errors`: also its standard error. It gets ${OUT} with `cwd`."""
+    env = {**os.environ, "NO_COLOR": "1", **({"OUT": f"{cwd}.out"} if cwd else {})}
+    try:
+        done = subprocess.run(command, cwd=cwd, env=env, input=stdin, capture_output=True, timeout=limit, check=False)
+    except subprocess.TimeoutExpired:
+        raise Failed(f"no end after {limit} s") from None
+    text = (done.stdout + done.stderr if errors or done.returncode else done.stdout).decode(errors="replace")
+    if done.returncode:
+        raise Failed(text.strip())
+    return text
+
+
+def eventually(test: Callable[[], object], limit: float = PATIENCE) -> bool:
+    end = time.monotonic() + limit
+    while time.monotonic() < end:
+        with suppress(Failed):
+            if test():
+                return True
+        time.sleep(0.25)
+    return False
+
+
+def start(stack: ExitStack, *command: str | Path, log: Path) -> subprocess.Popen[bytes]:
+    """Starts a program that runs until the stack is closed."""
+    process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=stack.enter_context(log.open("w")), stderr=subprocess.STDOUT)
+    stack.callback(process.wait)
+    stack.callback(process.terminate)
+    return process
+
+
+def answer_names(server: socket.socket) -> None:
+    while True:
+        query, asker = server.recvfrom(512)
+        question = query[12 : query.index(0, 12) + 5]
+        known = question.lower().startswith(b"\x07outside\x04test\x00")
+        found = known and question.endswith(b"\0\1\0\1")
+        record = b"\xc0\x0c\0\1\0\1\0\0\0\1\0\4" + socket.inet_aton(OUTSIDE) if found else b""
+        server.sendto(query[:2] + bytes([0x81, 0x80 if known else 0x83, 0, 1, 0, found, 0, 0, 0, 0]) + question + record, asker)
+
+
+def make_world(stack: ExitStack, work: Path) -> None:
+    """Gives this namespace its name server, and one neighbour with a web server. There is no other route."""
+    run("ip", "link", "set", "lo", "up")
+    (work / "cgi-bin").mkdir()
+    (work / "cgi-bin/name").write_text("#!/bin/sh\necho; echo outside\n")
+    (work / "cgi-bin/name").chmod(0o755)
+    pid = str(start(stack, "unshare", "-n", "busybox", "httpd", "-f", "-p", "8080", "-h", work, log=work / "outside.log").pid)
+    eventually(lambda: os.readlink(f"/proc/{pid}/ns/net") != os.readlink("/proc/self/ns/net"))
+    run("ip", "link", "add", "uplink", "type", "veth", "peer", "name", "uplink", "netns", pid)
+    for enter, address in (((), MACHINE), (("nsenter", "-n", "-t", pid), OUTSIDE)):
+        run(*enter, "ip", "address", "add", f"{address}/24", "dev", "uplink")
+        run(*enter, "ip", "link", "set", "uplink", "up")
+    server = socket.socket(type=socket.SOCK_DGRAM)
+    server.bind((MACHINE, 53))
+    threading.Thread(target=answer_names, args=(server,), daemon=True).start()
+    (work / "resolv.conf").write_text(f"nameserver {MACHINE}\n")
+    run("mount", "--bind", work / "resolv.conf", "/etc/resolv.conf")
+
+
+def enter_world(stack: ExitStack) -> Path:
+    """Starts this program again in new namespaces, and makes the world there. Returns a folder that lasts as long as the stack."""
+    if os.environ.get("DISCO_TEST_PID") != str(os.getpid()):
+        run("unshare", "-n", "-m", "true")
+        os.environ["DISCO_TEST_PID"] = str(os.getpid())
+        os.execvp("unshare", ["unshare", "-n", "-m", sys.executable, "-u", *sys.argv])
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
+    os.umask(0o022)
+    for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
+        del os.environ[name]
+    work = Path(tempfile.mkdtemp(prefix="world"))
+    stack.callback(shutil.rmtree, work, ignore_errors=True)
+    work.chmod(0o755)
+    make_world(stack, work)
+    return work
+
+
+def programs() -> Path:
+    """The folder of the `disco` and `discod` to test."""
+    folder = Path(os.environ.get("DISCO_BIN") or ROOT / "target/debug").resolve()
+    if not (folder / "disco").exists():
+        raise Failed(f"there is no disco in {folder}; run `cargo build --workspace --bins`, or set DISCO_BIN to its folder")
+    return folder
+
+
+def exit_with(main: Callable[[], bool]) -> None:
+    """Exits with 0 if the test has passed, with 1 if it has not, and with 2 if it could not be tried."""
+    try:
+        sys.exit(0 if main() else 1)
+    except (Failed, OSError, KeyboardInterrupt) as problem:
+        print(f"error: could not be tried: {problem}")
+        sys.exit(2)
