@@ -68,6 +68,7 @@ docker_test() {
     as_root env PATH="$PATH" TMPDIR="${TMPDIR:-/tmp}" DISCO_TOOLS="$tools" DISCO_BIN="${CARGO_TARGET_DIR:-$root/target}/debug" \
         PYTHONDONTWRITEBYTECODE=1 "ctl/tests/docker/$1" "${@:2}"
 }
+run_readme_example() { install_missing openssl openssl && build_for_docker_tests && scripts/tools wordpress && docker_test wordpress; }
 
 # Keeps compiled third-party crates for other clones. `take_crates` copies them into a clone that has none, so that cargo compiles only
 # our own crates; `keep_crates` stores them. Clones never share one target folder. cargo would tell the two clones' versions of a package
