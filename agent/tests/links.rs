@@ -111,8 +111,9 @@ impl End {
     async fn run(&self, number: u64, script: &str) {
         let spec = ServiceSpec { command: ["/bin/sh", "-c", script].map(str::to_owned).into(), ..ServiceSpec::default() };
         let (number, service) = (TaskNumber(number), "web".into());
-        let (hold, user, volumes, link_ports, drains, sizes, disks) = Default::default();
-        let order = TaskOrder { number, service, version: 1, wanted: true, spec, hold, user, volumes, link_ports, drains, sizes, disks };
+        let (hold, user, volumes, link_ports, drains, sizes, disks, filled) = Default::default();
+        let order =
+            TaskOrder { number, service, version: 1, wanted: true, spec, hold, user, volumes, link_ports, drains, sizes, disks, filled };
         self.runtime.carry_out(TaskCall::Start { order: Box::new(order), restarts: 0, secrets: Default::default() });
         loop {
             if let Ok(Input::Task { event: TaskEvent::Ended(exit), .. }) = self.tasks.recv().await {

@@ -26,6 +26,7 @@ fn order(number: u64, wanted: bool) -> TaskOrder {
         drains: false,
         sizes: Default::default(),
         disks: Vec::new(),
+        filled: Vec::new(),
     }
 }
 

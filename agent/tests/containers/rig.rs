@@ -458,6 +458,7 @@ pub fn order(number: u64, command: &[&str], change: impl FnOnce(&mut ServiceSpec
         drains: false,
         sizes: Default::default(),
         disks: Vec::new(),
+        filled: Vec::new(),
     }
 }
 

@@ -205,6 +205,7 @@ pub fn order(number: u64, command: &[&str]) -> TaskOrder {
         drains: false,
         sizes: Default::default(),
         disks: Vec::new(),
+        filled: Vec::new(),
     }
 }
 

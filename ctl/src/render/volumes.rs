@@ -146,7 +146,7 @@ pub fn details(volume: &v1::Volume, data: Option<&v1::VolumeData>, status: &v1::
     let mut lines = vec![("volume", volume.name.clone()), ("node", node_of(volume, status).to_owned())];
     if let Some(data) = data {
         lines.push(("path", data.path.clone()));
-        lines.push(("data", if data.exists { amount(data) } else { "none: no task has used it yet".into() }));
+        lines.push(("data", if data.exists { amount(data) } else { "none: its folder is gone, or no task has used it yet".into() }));
     }
     lines.extend(volume.size.map(|bytes| ("size", size(bytes))));
     lines.extend(disk(volume).map(|text| ("stored on", text)));

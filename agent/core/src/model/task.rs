@@ -132,6 +132,10 @@ pub struct TaskOrder {
     #[n(19)]
     #[cbor(default)]
     pub disks: Vec<u64>,
+    /// The numbers of the volumes that already have content. The task must not start if the node lacks one of them.
+    #[n(30)]
+    #[cbor(default)]
+    pub filled: Vec<u64>,
 }
 
 /// The image of a service's next version. The node of the current task downloads the image before an update stops that task.

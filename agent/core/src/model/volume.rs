@@ -25,6 +25,9 @@ pub struct VolumeRecord {
     /// Identifies the volume. Numbers are never reused, so a new volume with the same name gets its own folder and begins empty.
     #[n(2)]
     pub number: u64,
+    /// `Some(true)` once the volume has got its first content (kind 8). From then on, a missing folder is an error, and not a new volume.
+    #[n(3)]
+    pub is_filled: Option<bool>,
 }
 
 /// A volume that is not in use: either it was given up, or it is new and its data is still arriving. The data stays on the node until it is

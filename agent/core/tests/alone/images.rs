@@ -83,6 +83,7 @@ fn a_public_port_leads_to_other_nodes_until_the_task_of_this_node_has_its_image(
         drains: false,
         sizes: Default::default(),
         disks: Vec::new(),
+        filled: Vec::new(),
     };
     let orders = |index| Orders { index, tasks: vec![order.clone()], ..Orders::default() };
     assert_eq!([handle(answered(orders(101))), handle(answered(orders(102)))], [(None, false); 2]);

@@ -4,6 +4,7 @@ mod after;
 mod cluster;
 mod copies;
 mod disks;
+mod filled;
 mod healthy;
 mod images;
 mod links;

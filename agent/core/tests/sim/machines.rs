@@ -4,7 +4,7 @@
 //! The copy applies each committed entry once and in order, so the state before each entry is known. The simulated cloud knows the real
 //! state of the machines.
 
-use crate::{cloud::Cloud, containers::Volumes, guests, health::Truth, world::World};
+use crate::{cloud::Cloud, containers::Volumes, filled::Filled, guests, health::Truth, world::World};
 use disco_core::{
     logic::{raft::Membership, state::State},
     model::{
@@ -39,6 +39,7 @@ pub struct Machines {
     /// True if no clock is wrong. Then the time stamps show how long something took.
     pub exact: bool,
     pub volumes: Volumes,
+    pub filled: Filled,
     pub health: Truth,
     /// The term of the newest `Noticed` entry.
     noticed_term: u64,
@@ -76,6 +77,7 @@ impl Machines {
         let volumes = state.volumes().map(|(_, volume)| volume.number).collect();
         state.apply(index, proposal.term, proposal);
         self.volumes.changed(&volumes, state, &entry.command, entry.asked);
+        self.filled.changed(&volumes, state, &entry.command);
         self.ailing = ailing(state, &self.ailing);
         judge(&before, state, &entry, cloud, self.exact);
     }
@@ -87,6 +89,7 @@ impl Machines {
             (self.state, self.next) = (Some(state.clone()), applied + 1);
             self.ailing = ailing(state, &BTreeMap::new());
             self.volumes.begins(state);
+            self.filled = Filled::default();
         }
     }
 }

@@ -24,6 +24,7 @@ mod ebs_ending;
 mod effects;
 mod epilogue;
 mod faults;
+mod filled;
 mod gauntlet;
 mod guests;
 mod health;

@@ -249,6 +249,7 @@ impl World {
                 }
                 self.counts.add(Count::TasksStarted);
                 self.check_one_writer(&order);
+                self.checkers.machines.filled.check_start(&order);
                 self.open_volumes(host, &order);
                 let runtime = &mut self.machines[host].runtime;
                 runtime.pids += 1;

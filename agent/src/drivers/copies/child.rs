@@ -90,7 +90,7 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         return Ok(CopyOutcome::Filled);
     }
     if !path.exists() {
-        return Err("the volume has no data: no task has used it yet".into());
+        return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()));
     }
     let room = File::open(around).and_then(room::left).map_err(|error| format!("cannot look at the disk: {error}"))?;
     if order.is_planned || order.is_move {

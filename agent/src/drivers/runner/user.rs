@@ -162,6 +162,7 @@ mod tests {
                 drains: false,
                 sizes: Default::default(),
                 disks: Vec::new(),
+                filled: Vec::new(),
             }
         };
         let daemon = find("daemon").unwrap_or_else(|_| numbered(1));

@@ -173,7 +173,7 @@ pub fn status(view: StatusView) -> v1::Status {
 }
 
 fn volume(view: VolumeView, cluster: ClusterId) -> v1::Volume {
-    let VolumeRecord { node, made_ms, number } = view.record;
+    let VolumeRecord { node, made_ms, number, .. } = view.record;
     let copies = view.copies.into_iter().map(|one| copies(one, cluster)).collect();
     let moves_to = view.moves.map(|(to, _)| to.to_string()).unwrap_or_default();
     let move_step = view.moves.map_or("", |(_, step)| match step {
@@ -212,7 +212,7 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
 
 fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {
     let deleted_ms = volume.deleted_ms().unwrap_or_default();
-    let VolumeRecord { node, made_ms, number } = volume.record;
+    let VolumeRecord { node, made_ms, number, .. } = volume.record;
     v1::Volume {
         name: volume.name,
         node: node.to_string(),

@@ -157,6 +157,7 @@ impl State {
     fn kinds_allow(&mut self, kinds: u32) -> Outcome {
         if kinds > self.kinds_allowed() {
             let is_new = !self.allows(KIND_OF_DESCRIPTIONS) && kinds >= KIND_OF_DESCRIPTIONS;
+            self.mark_older_volumes(kinds);
             self.kinds_allowed = Some(kinds);
             if is_new {
                 self.limit_labels();

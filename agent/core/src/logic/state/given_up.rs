@@ -149,7 +149,7 @@ impl State {
             self.check_takes_disks(node, 1).map_err(|why| Outcome::refused("invalid", why))?;
         }
         self.open_project(&project)?;
-        let since_ms = self.stamp_ms;
+        let (since_ms, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
         if volumes.by_name.len().max(volumes.given_up.len()) >= VOLUMES_MAX {
             return Err(Outcome::refused("limit", super::too_many_volumes()));
@@ -157,7 +157,7 @@ impl State {
         volumes.last += 1;
         let number = volumes.last;
         self.add_disk(&name, number, node);
-        let record = VolumeRecord { node, made_ms: since_ms, number };
+        let record = VolumeRecord { node, made_ms: since_ms, number, is_filled };
         let volume = GivenUpVolume { import: Some(import), ..GivenUpVolume::new(name, record, since_ms) };
         Ok(self.volumes.get_or_insert_default().given_up.entry(number).or_insert(volume))
     }

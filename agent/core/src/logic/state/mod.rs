@@ -14,6 +14,7 @@ mod copies;
 mod described;
 mod disks;
 mod events;
+mod filled;
 mod given_up;
 mod images;
 mod ingress;

@@ -57,7 +57,7 @@ impl State {
         if let Some((folder, _)) = all.iter().find(|(name, _)| name.starts_with('/')) {
             return Outcome::refused("invalid", format!("its services write to {folder}, a folder of the node, which cannot move"));
         }
-        let now = self.stamp_ms;
+        let (now, is_filled) = (self.stamp_ms, self.filled_mark());
         let volumes = self.volumes.get_or_insert_default();
         if volumes.given_up.len() + all.len() > VOLUMES_MAX || volumes.repositories.len() + all.len() > REPOSITORIES_MAX {
             return Outcome::refused(
@@ -69,7 +69,7 @@ impl State {
         for (name, old) in all {
             let (new, repository) = (volumes.last + 1, volumes.last + 2);
             volumes.last = repository;
-            let arriving = GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, ..old }, now);
+            let arriving = GivenUpVolume::new(name.clone(), VolumeRecord { node: to, number: new, is_filled, ..old }, now);
             volumes.given_up.insert(new, GivenUpVolume { import: Some(new), ..arriving });
             volumes.repositories.insert(repository, Repository::new(new, &name, Keeper::Node(to), now));
             parts.push(MovePart { name, old: old.number, new, repository, snapshot: String::new() });

@@ -21,7 +21,8 @@ impl State {
             let (number, version, hold, drains) = (task.number, task.version, self.hold(), self.drains(task));
             let sizes = spec.data().zip(&volumes).filter_map(|(name, number)| Some((*number, self.size_of(name)?))).collect();
             let disks = volumes.iter().copied().filter(|number| self.disk(*number).is_some()).collect();
-            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes, disks }
+            let filled = self.filled_volumes(&spec);
+            TaskOrder { number, service, version, wanted, spec, hold, user, volumes, link_ports, drains, sizes, disks, filled }
         };
         // A new task waits for its disks.
         let is_due = |order: &TaskOrder| !order.wanted || order.disks.iter().all(|number| self.is_usable(*number));
@@ -157,6 +158,7 @@ impl State {
                 (has_ended(&before, &task.seen), task.seen.state == TaskState::Running && before.state != TaskState::Running);
             let (now, wanted, service) = (task.seen.clone(), task.wanted, task.service.clone());
             self.run_ended(&service, &now);
+            self.mark_volumes_of(now.number);
             let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |n| n.name.clone());
             if ended {
                 let how = if single_of(&service).is_some() { "its program has ended".into() } else { how_it_ended(&now, wanted) };

@@ -138,7 +138,7 @@ impl State {
         }
         for name in &new {
             volumes.last += 1;
-            volumes.by_name.insert((*name).to_owned(), VolumeRecord { node, made_ms, number: volumes.last });
+            volumes.by_name.insert((*name).to_owned(), VolumeRecord { node, made_ms, number: volumes.last, is_filled: None });
         }
         let on = self.nodes.get(&node).map_or_else(|| node.to_string(), |node| node.name.clone());
         for name in new {

@@ -104,6 +104,9 @@ impl Building {
                 helpers::unblock(move || storage::disk::check(&path)).await.map_err(cannot(format!("use the volume {name}")))?;
                 continue;
             }
+            if self.task.order.filled.contains(&number) {
+                storage::check_present(name.clone(), path.clone()).await?;
+            }
             let size = self.task.order.sizes.get(&number).copied();
             let what = match size {
                 Some(bytes) => format!("give the volume {name} a size of {}", units::size(bytes)),

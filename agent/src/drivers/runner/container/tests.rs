@@ -44,6 +44,7 @@ fn plan(image: &ImageConfig, change: impl FnOnce(&mut ServiceSpec, &mut Containe
         drains: false,
         sizes: Default::default(),
         disks: Vec::new(),
+        filled: Vec::new(),
     };
     let node = NodeInfo { node: NodeId(1), name: "n1".into(), host: "127.0.0.1".into(), cluster: ClusterId(1), volumes_device: None };
     Plan::new(image, &order, &TaskSecrets::default(), &container, &node, "machine")

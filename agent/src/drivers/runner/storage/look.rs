@@ -1,16 +1,33 @@
-//! Counts the files and bytes in a volume.
+//! Checks that a volume is there, and counts its files and bytes.
 
 use super::sized;
-use crate::drivers::runner::wire::VolumeData;
+use crate::drivers::{helpers, runner::wire::VolumeData};
 use std::{
     fs, io,
     os::unix::fs::MetadataExt,
-    path::Path,
+    path::{Path, PathBuf},
     time::{Duration, Instant},
 };
 
 /// The time limit for counting. It is short, because the user is waiting for the answer.
 const COUNT_FOR: Duration = Duration::from_secs(10);
+
+/// Checks that this node still has a volume that was filled earlier. `name`: its full name.
+///
+/// # Errors
+/// Nothing is at its path. The message is meant for the user. The path comes last, because the status shortens long messages.
+pub async fn check_present(name: String, path: PathBuf) -> Result<(), String> {
+    helpers::unblock(move || match fs::symlink_metadata(&path) {
+        Ok(_) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Err(format!(
+            "the folder of volume {name} is gone: put it back, or run `disco volume restore {name}` (newest copy) or \
+             `disco volume rm {name}` (start empty); it was {}",
+            path.display()
+        )),
+        Err(error) => Err(format!("cannot use the volume {name}: {}: {error}", path.display())),
+    })
+    .await
+}
 
 /// Returns how much data a volume has. If there are very many files, stops after `COUNT_FOR` and marks the result as partial.
 ///

@@ -13,6 +13,6 @@ mod resize;
 pub mod sized;
 mod tool;
 
-pub use look::look;
+pub use look::{check_present, look};
 pub use paths::{COPY_LOCK, beside, delete};
 pub use resize::{is_awaited, prepare};
