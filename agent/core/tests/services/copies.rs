@@ -312,3 +312,38 @@ fn a_copy_takes_the_place_of_a_lost_volume_whose_data_stays() {
     assert_eq!(change(&mut cluster, Delete { number: 1, early: true }), Outcome::Done);
     assert!(cluster.state.repositories_of(3).next().is_some(), "the copies belong to the new volume");
 }
+
+#[test]
+fn the_copies_follow_the_name_when_a_restore_is_undone() {
+    for is_removed_first in [false, true] {
+        let mut cluster = with_db();
+        let change = |cluster: &mut Cluster, change: VolumeChange| assert_eq!(cluster.apply(Command::Volume(change)), Outcome::Done);
+        change(&mut cluster, Copy { name: "data".into(), node: Some(NodeId(2)), is_planned: false });
+        complete(&mut cluster);
+        change(&mut cluster, FromCopy { name: "data".into(), node: NodeId(3), repository: 2, import: 7, at_ms: None });
+        change(&mut cluster, Filled(3));
+        if is_removed_first {
+            change(&mut cluster, Remove { name: "data".into(), used: true });
+        }
+        for number in [1, 3, 1] {
+            change(&mut cluster, Restore { number, replace: true, import: None });
+            assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 2, volume: number }], "this data must become the newest copy");
+        }
+        change(&mut cluster, Delete { number: 3, early: true });
+        change(&mut cluster, Forget(3));
+        assert!(cluster.state.repositories_of(1).any(|(number, copies)| number == 2 && copies.newest.is_some()));
+    }
+}
+
+#[test]
+fn a_removed_volume_comes_back_with_its_own_copies_only() {
+    let mut cluster = with_db();
+    for _ in 0..2 {
+        cluster.settle();
+        cluster.apply(Command::Volume(Copy { name: "data".into(), node: None, is_planned: false }));
+        assert_eq!(complete(&mut cluster), ["data"]);
+        cluster.apply(Command::Volume(Remove { name: "data".into(), used: true }));
+    }
+    cluster.apply(Command::Volume(Restore { number: 1, replace: true, import: None }));
+    assert_eq!(cluster.state.repositories().map(|(number, copies)| (number, copies.volume)).collect::<Vec<_>>(), [(2, 1), (4, 3)]);
+}

@@ -1,8 +1,8 @@
 //! Copies of volumes: where they are stored, and which copies are due.
 //!
 //! A repository holds the copies of one volume, and refers to that volume by its number. The repository's *keeper*, which stores it, is
-//! another node or a bucket. When a lost volume is restored from a copy, the restored volume takes over the repository. A repository is
-//! deleted together with the data of its volume.
+//! another node or a bucket. When a lost volume is restored from a copy, the restored volume takes over the repository. If a user brings
+//! the old volume back, the repository returns to it. A repository is deleted together with the data of its volume.
 
 use super::{State, apply::Outcome, events::bounded};
 use crate::model::{
@@ -234,6 +234,25 @@ impl State {
             volumes.repositories.values_mut().filter(|copies| copies.volume == present).for_each(|copies| copies.volume = number);
         }
         Outcome::Done
+    }
+
+    /// Called when a given-up volume has got its name back, in place of the volume with the number `replaced`. A restore or a move has
+    /// handed its repositories to a successor, and they must not be deleted with that one. A volume that still has its own copies takes no
+    /// others: it was removed, and its successor has another history.
+    pub(super) fn take_back_copies(&mut self, name: &str, replaced: Option<u64>) {
+        let has_copies = |state: &State, number| state.repositories_of(number).any(|(_, copies)| copies.newest.is_some());
+        let Some(volume) = self.volume(name).filter(|volume| !has_copies(self, volume.number)).cloned() else { return };
+        let others = self.given_up_volumes().filter(|other| other.name == name && other.import.is_none() && !other.is_over);
+        let others: Vec<u64> = others.map(|other| other.record.number).chain(replaced).collect();
+        let all = self.volumes.iter_mut().flat_map(|volumes| volumes.repositories.values_mut());
+        for copies in all.filter(|copies| others.contains(&copies.volume)) {
+            copies.volume = volume.number;
+            copies.is_due &= copies.node() != Some(volume.node);
+        }
+        // The newest copy may have the successor's data, which `on_loss` would restore. If no node takes a copy now, the plan asks later.
+        if has_copies(self, volume.number) && self.backup_of(name).every_ms.is_some() {
+            self.volume_copy(name, None, true);
+        }
     }
 
     /// Records that a copy or a restore failed. For a restore, `volume` is the number of the incomplete new volume, whose data is then

@@ -121,6 +121,9 @@ impl State {
             }
             volumes.by_name.insert(name.clone(), record);
         }
+        if import.is_none() && self.allows(8) {
+            self.take_back_copies(&name, present);
+        }
         self.event(if import.is_some() { "volume.created" } else { "volume.restored" }, &name, "");
         Outcome::Done
     }
