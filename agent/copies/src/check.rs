@@ -14,7 +14,7 @@ use crate::{
 pub fn check(place: &mut dyn Place, secret: &Secret, snapshot: &str) -> Result<Checked, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = repository.snapshot(snapshot)?.tree;
-    repository.load_index()?;
+    repository.load_index(false)?;
     let needed = vec![false; repository.index.len()];
     let mut check = Check { repository, needed, checked: Checked { files: 0, bytes: 0 } };
     check.tree(&tree, 0)?;

@@ -45,7 +45,9 @@ pub fn copy(
     let paths: Vec<String> = tops.iter().map(|top| format!("/{}", top.name)).collect();
 
     let mut repository = Repository::open(place, secret)?;
-    repository.load_index()?;
+    repository.load_index(false)?;
+    // The copy stores nothing again that the index lists.
+    repository.check_packs()?;
     let parent = repository.snapshots()?.into_iter().rfind(|(_, snapshot)| snapshot.paths == paths);
     let packs = Packs::new(options.spool.clone(), options.spool_bytes_max, secret.key())?;
     let mut copy = Copy {

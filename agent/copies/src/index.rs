@@ -99,6 +99,19 @@ impl Index {
         (blob.pack, blob.offset)
     }
 
+    /// The packs that hold blobs, sorted by id, each with the offset at which its last blob ends.
+    pub fn packs(&self) -> Vec<(Id, u64)> {
+        let mut packs: Vec<(Id, u64)> = self.packs.iter().map(|id| (*id, 0)).collect();
+        for blob in &self.sorted {
+            if let Some((_, end)) = packs.get_mut(blob.pack as usize) {
+                *end = (*end).max(u64::from(blob.offset) + u64::from(blob.length));
+            }
+        }
+        packs.retain(|(_, end)| *end > 0);
+        packs.sort_unstable_by_key(|(id, _)| id.0);
+        packs
+    }
+
     /// Number of chunks and trees.
     pub fn len(&self) -> usize {
         self.sorted.len() + self.fresh.len()

@@ -43,7 +43,7 @@ pub use check::check;
 pub use copy::copy;
 pub use error::Error;
 pub use place::{Folder, Place, is_name};
-pub use restore::restore;
+pub use restore::{restore, salvage};
 
 /// The maximum number of bytes that [`Place::get`] returns.
 pub const GET_BYTES_MAX: u64 = 32 << 20;

@@ -7,7 +7,7 @@ use crate::{
     Error, Place,
     format::{BlobKind, Id, IndexBlob, IndexFile, IndexPack},
     index::Index,
-    repository::{BLOB_BYTES_MAX, SEALED_BYTES_MAX, place_error},
+    repository::{BLOB_BYTES_MAX, SEALED_BYTES_MAX, pack_name, place_error},
     seal::{Key, NONCE_BYTES, sha256},
 };
 use ring::digest;
@@ -121,7 +121,7 @@ impl Packs {
     /// Uploads the finished packs to the repository. Also writes an index file if one is due.
     pub fn upload(&mut self, place: &mut dyn Place) -> Result<(), Error> {
         for (mut file, length, pack) in self.waiting.drain(..) {
-            let name = format!("data/{}/{}", &pack.id.to_string()[..2], pack.id);
+            let name = pack_name(&pack.id);
             place.put(&name, length, &mut file).map_err(place_error("write", &name))?;
             self.unlisted.packs.push(pack);
         }

@@ -3,7 +3,7 @@
 use std::{
     fs::{self, File},
     io::{self, ErrorKind, Read, Seek, SeekFrom, Write},
-    path::{Path, PathBuf},
+    path::{Component, Path, PathBuf},
 };
 
 /// The storage that holds a repository's files: a folder, another node, or S3. [`is_name`] defines the valid file names.
@@ -22,8 +22,8 @@ pub trait Place {
     /// `NotFound` if there is no such file.
     fn get(&mut self, name: &str, from: u64, length: u64) -> io::Result<Vec<u8>>;
 
-    /// Lists the files in `index`, `keys` or `snapshots`, each with its full name (like `index/…`) and its length. A folder that does not
-    /// exist is treated as empty.
+    /// Lists the files in `index`, `keys`, `snapshots` or `data/XX`, each with its full name (like `index/…`) and its length. A folder that
+    /// does not exist is treated as empty.
     ///
     /// # Errors
     /// The place failed, or cannot be reached.
@@ -92,7 +92,11 @@ impl Place for Folder {
     }
 
     fn list(&mut self, folder: &str) -> io::Result<Vec<(String, u64)>> {
-        let entries = match fs::read_dir(self.0.join(Path::new(folder).file_name().unwrap_or_default())) {
+        // The name may come from another machine, so it must not lead out of the repository.
+        if !Path::new(folder).components().all(|part| matches!(part, Component::Normal(_))) {
+            return Err(io::Error::new(ErrorKind::InvalidInput, format!("`{folder}` is not a folder of a repository")));
+        }
+        let entries = match fs::read_dir(self.0.join(folder)) {
             Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
             entries => entries?,
         };

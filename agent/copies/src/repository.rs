@@ -45,12 +45,36 @@ impl<'a> Repository<'a> {
         }
     }
 
-    pub fn load_index(&mut self) -> Result<(), Error> {
+    /// `skips_damage`: leave out the index files that are damaged. Their blobs then count as missing.
+    pub fn load_index(&mut self, skips_damage: bool) -> Result<(), Error> {
         for name in self.list("index")? {
-            let file: IndexFile = self.file(&name)?;
-            self.index.load(file.packs)?;
+            match self.file::<IndexFile>(&name) {
+                Err(Error::Damaged { .. }) if skips_damage => {}
+                file => self.index.load(file?.packs)?,
+            }
         }
         self.index.sort();
+        Ok(())
+    }
+
+    /// Checks that each pack of the index exists and is long enough. Does not read the packs' content.
+    pub fn check_packs(&mut self) -> Result<(), Error> {
+        // List one subfolder at a time, because a place limits the length of a list.
+        for packs in self.index.packs().chunk_by(|one, other| one.0.0[0] == other.0.0[0]) {
+            let folder = format!("data/{:02x}", packs[0].0.0[0]);
+            let listed = self.place.list(&folder).map_err(place_error("list", &folder))?;
+            for (pack, end) in packs {
+                let name = pack_name(pack);
+                let is_whole = match listed.iter().find(|(other, _)| *other == name) {
+                    Some((_, length)) => length >= end,
+                    // A node with an older release lists no packs, so ask for the pack itself.
+                    None => !self.place.get(&name, end - 1, 1).map_err(read_error(&name))?.is_empty(),
+                };
+                if !is_whole {
+                    return Err(damaged(&name, "it is too short"));
+                }
+            }
+        }
         Ok(())
     }
 
@@ -116,7 +140,7 @@ impl<'a> Repository<'a> {
     /// Reads a chunk or a tree, and checks it against its digest.
     pub fn blob(&mut self, position: usize, kind: BlobKind) -> Result<Vec<u8>, Error> {
         let (pack, blob) = self.index.at(position).ok_or_else(|| damaged("a blob", "its pack is not in the index"))?;
-        let name = format!("data/{}/{pack}", &pack.to_string()[..2]);
+        let name = pack_name(&pack);
         if blob.plain as usize > BLOB_BYTES_MAX || u64::from(blob.length) > SEALED_BYTES_MAX {
             return Err(damaged(&name, "a blob in it is too long"));
         }
@@ -145,7 +169,7 @@ impl<'a> Repository<'a> {
             // Free the old bytes before fetching the new ones.
             *window = None;
             let from = start.saturating_sub(before);
-            let bytes = self.place.get(name, from, end + after - from).map_err(place_error("read", name))?;
+            let bytes = self.place.get(name, from, end + after - from).map_err(read_error(name))?;
             if from + (bytes.len() as u64) < end {
                 return Err(damaged(name, "it is too short"));
             }
@@ -160,6 +184,15 @@ impl<'a> Repository<'a> {
 /// Returns a function that wraps an I/O error of a `Place`, adding the action and the name of the file.
 pub fn place_error(action: &'static str, name: &str) -> impl FnOnce(std::io::Error) -> Error {
     move |source| Error::Place { action, name: name.to_owned(), source }
+}
+
+/// Like [`place_error`], for a pack. The index names the pack, so its absence is damage.
+fn read_error(name: &str) -> impl FnOnce(std::io::Error) -> Error {
+    move |source| if source.kind() == ErrorKind::NotFound { damaged(name, "it is missing") } else { place_error("read", name)(source) }
+}
+
+pub fn pack_name(pack: &Id) -> String {
+    format!("data/{:02x}/{pack}", pack.0[0])
 }
 
 pub fn damaged(name: &str, why: &str) -> Error {

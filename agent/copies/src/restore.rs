@@ -13,7 +13,7 @@ use rustix::{
     fd::{AsFd, BorrowedFd, OwnedFd},
     fs::{
         AtFlags, CWD, Gid, Mode, OFlags, Timespec, Timestamps, Uid, XattrFlags, chownat, fchmod, fchown, fsetxattr, futimens, linkat,
-        mkdirat, mkfifoat, openat, symlinkat, utimensat,
+        mkdirat, mkfifoat, openat, symlinkat, unlinkat, utimensat,
     },
     io::Errno,
 };
@@ -33,12 +33,41 @@ use std::{
 /// # Errors
 /// After an error, `into` is unchanged. The exception is a failure of the last step, which syncs the parent folder.
 pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &str, into: &Path) -> Result<Restored, Error> {
+    run(place, secret, snapshot, folder, into, None)
+}
+
+/// Like [`restore`], but leaves out the files and folders whose data is damaged. Calls `lost` with the path of each, relative to `into`. No
+/// file is restored in part.
+///
+/// # Errors
+/// As [`restore`]. Damage is an error only if the list of the top folder cannot be read.
+pub fn salvage(
+    place: &mut dyn Place,
+    secret: &Secret,
+    snapshot: &str,
+    folder: &str,
+    into: &Path,
+    lost: Lost<'_>,
+) -> Result<Restored, Error> {
+    run(place, secret, snapshot, folder, into, Some(lost))
+}
+
+type Lost<'a> = &'a mut dyn FnMut(&Path) -> io::Result<()>;
+
+fn run(
+    place: &mut dyn Place,
+    secret: &Secret,
+    snapshot: &str,
+    folder: &str,
+    into: &Path,
+    lost: Option<Lost<'_>>,
+) -> Result<Restored, Error> {
     let mut repository = Repository::open(place, secret)?;
     let tree = match snapshot {
         "latest" => repository.snapshots()?.pop().ok_or_else(|| Error::Missing("snapshot".into()))?.1.tree,
         id => repository.snapshot(id)?.tree,
     };
-    repository.load_index()?;
+    repository.load_index(lost.is_some())?;
     let missing = || Error::Missing(format!("folder `{folder}` in snapshot {snapshot}"));
     let top =
         repository.tree(&tree)?.nodes.into_iter().find(|node| node.name == folder && node.kind == NodeKind::Dir).ok_or_else(missing)?;
@@ -52,7 +81,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     let open = openat(CWD, new.path(), OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC, Mode::empty());
     let open = open.map_err(|error| failed(error.into()))?;
     let restored = Restored { files: 0, bytes: 0, without_owner: 0 };
-    let mut restore = Restore { repository, top: into, path: PathBuf::new(), links: HashMap::new(), root: open.as_fd(), restored };
+    let mut restore = Restore { repository, top: into, path: PathBuf::new(), links: HashMap::new(), root: open.as_fd(), restored, lost };
     restore.fill(open.as_fd(), &top, 0)?;
     let restored = restore.restored;
     rustix::fs::syncfs(&open).map_err(|error| failed(error.into()))?;
@@ -64,7 +93,7 @@ pub fn restore(place: &mut dyn Place, secret: &Secret, snapshot: &str, folder: &
     Ok(restored)
 }
 
-struct Restore<'a> {
+struct Restore<'a, 'l> {
     repository: Repository<'a>,
     /// The final path of the restored folder, for error messages.
     top: &'a Path,
@@ -74,9 +103,11 @@ struct Restore<'a> {
     links: HashMap<(u64, u64), PathBuf>,
     root: BorrowedFd<'a>,
     restored: Restored,
+    /// `None`: damage is an error.
+    lost: Option<Lost<'l>>,
 }
 
-impl Restore<'_> {
+impl Restore<'_, '_> {
     /// Restores a folder's content first and its attributes last, because the attributes may make the folder read-only.
     fn fill(&mut self, folder: BorrowedFd<'_>, about: &Node, depth: usize) -> Result<(), Error> {
         let tree = about.subtree.as_ref().ok_or_else(|| damaged("a tree", "a folder has no list of files"))?;
@@ -86,7 +117,14 @@ impl Restore<'_> {
         for node in self.repository.tree(tree)?.nodes {
             let name = unquote(&node.name).ok_or_else(|| damaged(&format!("tree {tree}"), "it contains an invalid file name"))?;
             self.path.push(OsStr::from_bytes(&name));
-            self.node(folder, &name, &node, depth)?;
+            match (self.node(folder, &name, &node, depth), &mut self.lost) {
+                (Err(Error::Damaged { .. }), Some(lost)) => {
+                    lost(&self.path).map_err(|error| self.io_failed(error))?;
+                    let flags = if node.kind == NodeKind::Dir { AtFlags::REMOVEDIR } else { AtFlags::empty() };
+                    unlinkat(folder, &*name, flags).map_err(|error| self.failed(error))?;
+                }
+                (restored, _) => restored?,
+            }
             self.path.pop();
         }
         self.finish(folder, about)
@@ -135,7 +173,7 @@ impl Restore<'_> {
 }
 
 /// Writes a file's content, and sets its owner, attributes, mode and times.
-impl Restore<'_> {
+impl Restore<'_, '_> {
     fn write(&mut self, file: &File, node: &Node) -> Result<(), Error> {
         let mut length = 0;
         // Remember the last chunk that contained only zeros, because a sparse file repeats that chunk many times.

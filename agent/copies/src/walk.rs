@@ -169,6 +169,8 @@ impl Walk<'_, '_> {
         if let Some(old) = &old
             && (old.size, old.mtime, old.ctime) == (node.size, node.mtime, node.ctime)
             && node.ctime < self.since
+            // An index file may have been lost.
+            && old.content.iter().flatten().all(|chunk| self.repository.index.has(chunk))
         {
             node.content.clone_from(&old.content);
             node.extended_attributes.clone_from(&old.extended_attributes);

@@ -44,8 +44,8 @@ pub async fn run(mut session: ClusterSession, name: &str, to: Option<&str>) -> R
             continue;
         }
         // The copy may have finished before this process saw it in progress. In that case `waits_for` is `None`, so use the most recently
-        // changed repository.
-        let done = copies.iter().filter(|copies| waits_for.is_none_or(|number| copies.repository == number)).max_by_key(|c| c.changed_ms);
+        // changed repository. After damage, the copy has gone into a new repository, which has a higher number.
+        let done = copies.iter().filter(|copies| waits_for.is_none_or(|number| copies.repository >= number)).max_by_key(|c| c.changed_ms);
         let done = done.ok_or_else(|| Failure::negative(what.as_str()).because("the volume was removed meanwhile"))?;
         if !done.problem.is_empty() {
             return Err(Failure::negative(what).because(done.problem.as_str()));
@@ -120,13 +120,22 @@ pub async fn restore(mut session: ClusterSession, volume: &v1::Volume, status: &
         if arriving.is_some_and(|volume| volume.deleted_ms > volume.made_ms) {
             continue;
         }
+        let source = status.volumes.iter().flat_map(|volume| &volume.copies).find(|copies| copies.repository == repository);
+        let why = source.map(|copies| copies.problem.as_str()).filter(|why| !why.is_empty());
+        let is_damaged = source.is_some_and(|copies| copies.damaged);
         // Volume numbers only increase, so the restored volume has a higher number than the volume that it replaces.
-        if status.volumes.iter().any(|volume| volume.name == name && volume.number > newest_number && volume.node == node.id) {
+        if let Some(new) = status.volumes.iter().find(|new| new.name == name && new.number > newest_number && new.node == node.id) {
+            if let Some(why) = why.filter(|_| is_damaged && name != volume.name) {
+                let list = format!(".{}.lost", volumes::numbered(new).rsplit('/').next().unwrap_or_default());
+                let hint =
+                    format!("the file {list} on {} lists them, beside the folder that `disco volume inspect {name}` shows", node.name);
+                return Err(Failure::negative(format!("volume {name} has only a part of the copy")).because(why).hint(hint));
+            }
             return session.changed(&reply, format!("volume {name} is on {} now, with data that is {old} old", node.name));
         }
-        let all = status.volumes.iter().flat_map(|volume| &volume.copies);
-        let why = all.filter(|copies| copies.repository == repository).map(|copies| copies.problem.clone()).find(|why| !why.is_empty());
-        return Err(Failure::negative(what).because(why.unwrap_or_else(|| "the new volume was removed meanwhile".into())));
+        let failure = Failure::negative(what).because(why.unwrap_or("the new volume was removed meanwhile"));
+        let salvage = if name == volume.name { ", and `--as NAME` restores the readable files into another volume" } else { "" };
+        return Err(if is_damaged { failure.hint(format!("`--at TIME` takes another copy{salvage}")) } else { failure });
     }
 }
 

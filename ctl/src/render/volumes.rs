@@ -87,7 +87,8 @@ pub fn copies(volume: &v1::Volume) -> Vec<ListedCopy<'_>> {
 pub fn copies_table(volume: &v1::Volume, status: &v1::Status, now_ms: u64, paint: Paint) -> String {
     let mut table = Table::new(&["TIME", "AGE", "ON", "SNAPSHOT"]);
     for ListedCopy { at_ms, snapshot, place } in copies(volume) {
-        table.row(&[&local_time::written(at_ms, local_time::zone(at_ms)), &age(now_ms, at_ms), keeper_of(place, status), short(snapshot)]);
+        let snapshot = format!("{}{}", short(snapshot), if place.damaged { " (may be damaged)" } else { "" });
+        table.row(&[&local_time::written(at_ms, local_time::zone(at_ms)), &age(now_ms, at_ms), keeper_of(place, status), &snapshot]);
     }
     table.render(|h| paint.dim(h), |_, cell| cell.to_owned())
 }

@@ -4,6 +4,7 @@
 mod bucket;
 #[path = "../common/mod.rs"]
 mod common;
+mod damage;
 mod killed;
 mod lost;
 mod options;

@@ -1,6 +1,7 @@
 //! Tests that folders can be copied and restored. The tests also restore and check copies with the program `restic`, which must understand
 //! everything that this crate writes.
 
+mod damage;
 mod databases;
 mod files;
 

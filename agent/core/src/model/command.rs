@@ -477,6 +477,7 @@ impl Command {
             ServiceScale { .. } | ServiceRestart(_) | ServiceRollback(_) | ServiceRemove(_) | NodeDrain { .. } => 2,
             TaskSeen { tasks, .. } if tasks.iter().any(|task| task.has_new_fields()) => 7,
             TaskPlace { .. } | TaskStop(_) | TaskForget(_) | TaskSeen { .. } | RolloutEnded { .. } => 2,
+            Volume(VolumeChange::Damaged { .. }) => 8,
             Volume(_) | ImageSet { .. } | ImageRemove(_) | ServiceImage { .. } | ServiceRun(_) => 7,
             ServiceDue { .. } | NodeDescribe { .. } | Noticed(_) | Certificate(_) | DnsName { .. } => 7,
             NodePrefer { .. } | MinNodes { .. } => 3,

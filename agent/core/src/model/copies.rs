@@ -65,6 +65,10 @@ pub struct Repository {
     #[n(18)]
     #[cbor(default)]
     pub earlier: Vec<EarlierCopy>,
+    /// When a file of the repository was first found missing or changed (kind 8). Such a repository gets no more copies, because they would
+    /// refer to the damaged data instead of storing it again.
+    #[n(19)]
+    pub damaged_ms: Option<u64>,
 }
 
 /// A compact record of a copy. It must be small, because the state lists many copies.
@@ -118,6 +122,7 @@ impl Repository {
             is_over: false,
             origin: None,
             earlier: Vec::new(),
+            damaged_ms: None,
         }
     }
 
@@ -287,6 +292,10 @@ pub struct CopyOrder {
     pub is_planned: bool,
     /// Verify the finished copy by reading it back.
     pub is_to_prove: bool,
+    /// The log may record damage, so the node may answer with [`CopyOutcome::Damaged`].
+    pub reports_damage: bool,
+    /// If the snapshot is damaged, fill the volume with the files that are readable.
+    pub may_lack_files: bool,
     /// The volume has no copy yet in any repository.
     pub is_first: bool,
     /// The volume's size limit in bytes.
@@ -316,4 +325,14 @@ pub enum CopyOutcome {
     /// Like `Failed`, but the reason is that the keeper has too little free space.
     #[n(4)]
     Full(#[n(0)] String),
+    /// A file of the repository is missing or was changed.
+    #[n(5)]
+    Damaged {
+        /// A message for the user.
+        #[n(0)]
+        why: String,
+        /// The new volume has all files that are readable: see [`CopyOrder::may_lack_files`].
+        #[n(1)]
+        is_filled: bool,
+    },
 }

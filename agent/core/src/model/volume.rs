@@ -278,6 +278,21 @@ pub enum VolumeChange {
         #[n(1)]
         zone: String,
     },
+    /// Like `CopyFailed`, but the reason is that a file of the repository is missing or was changed.
+    #[n(21)]
+    Damaged {
+        #[n(0)]
+        repository: u64,
+        /// The new volume that was being filled. `None`: a copy was being made.
+        #[n(1)]
+        volume: Option<u64>,
+        /// A message for the user.
+        #[n(2)]
+        why: String,
+        /// The new volume has all files that are readable, and gets its name.
+        #[n(3)]
+        is_filled: bool,
+    },
 }
 
 impl VolumeChange {
@@ -288,7 +303,7 @@ impl VolumeChange {
             Remove { .. } | Restore { .. } | Import { .. } | Delete { .. } | Copy { .. } | FromCopy { .. } | Move { .. } => Topic::Cluster,
             // The leader proposes these changes when a node reports the result of its work.
             Forget(_) | Copied { .. } | Filled(_) | CopyFailed { .. } | Moved { .. } | MoveFailed { .. } | Zone { .. } => Topic::Leader,
-            Lost { .. } | Disk { .. } | Located { .. } => Topic::Leader,
+            Lost { .. } | Disk { .. } | Located { .. } | Damaged { .. } => Topic::Leader,
         }
     }
 }

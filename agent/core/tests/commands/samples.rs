@@ -220,7 +220,7 @@ fn project_changes() -> [(&'static str, ProjectChange); 12] {
     })
 }
 
-fn volume_changes() -> [(&'static str, VolumeChange); 17] {
+fn volume_changes() -> [(&'static str, VolumeChange); 18] {
     use VolumeChange::*;
     let changes = [
         Remove { name: "data".into(), used: true },
@@ -240,6 +240,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 17] {
         Lost { name: "data".into(), node: NodeId(1), silent_ms: 60_000 },
         Disk { number: 1, turn: 1, change: DiskChange::Created("vol-1".into()) },
         Located { operation: OperationId { cluster: ClusterId(1), epoch: 0, index: 0 }, zone: "a".into() },
+        Damaged { repository: 2, volume: Some(1), why: "a pack is missing".into(), is_filled: true },
     ];
     changes.map(|change| {
         let name = match change {
@@ -260,6 +261,7 @@ fn volume_changes() -> [(&'static str, VolumeChange); 17] {
             Lost { .. } => "VolumeChange::Lost",
             Disk { .. } => "VolumeChange::Disk",
             Located { .. } => "VolumeChange::Located",
+            Damaged { .. } => "VolumeChange::Damaged",
         };
         (name, change)
     })

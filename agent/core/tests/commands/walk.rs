@@ -320,7 +320,7 @@ impl Walker {
                         *operation = self.pick(self.state.instances.keys().copied().collect(), *operation)
                     }
                     VolumeChange::Filled(number) => *number = self.pick(kept, 99),
-                    VolumeChange::CopyFailed { repository, volume, .. } => {
+                    VolumeChange::CopyFailed { repository, volume, .. } | VolumeChange::Damaged { repository, volume, .. } => {
                         (*repository, *volume) = (self.pick(repositories, 99), volume.filter(|_| one_in(2)).map(|_| self.pick(kept, 99)));
                     }
                     VolumeChange::Restore { number, import, .. } => {

@@ -347,3 +347,47 @@ fn a_removed_volume_comes_back_with_its_own_copies_only() {
     cluster.apply(Command::Volume(Restore { number: 1, replace: true, import: None }));
     assert_eq!(cluster.state.repositories().map(|(number, copies)| (number, copies.volume)).collect::<Vec<_>>(), [(2, 1), (4, 3)]);
 }
+
+fn damage(cluster: &mut Cluster, repository: u64, volume: Option<u64>, is_filled: bool) {
+    cluster.apply(Command::Volume(Damaged { repository, volume, why: "a pack is missing".into(), is_filled }));
+}
+
+#[test]
+fn a_copy_that_finds_damage_begins_a_new_repository_but_only_once() {
+    let mut cluster = with_db();
+    hours_of_copies(&mut cluster, 1);
+    cluster.advance(DAY_MS);
+    assert_eq!(cluster.plan(), copied());
+    damage(&mut cluster, 2, None, false);
+    assert_eq!(cluster.calls(), [Call::CopyVolume { repository: 3, volume: 1 }]);
+    damage(&mut cluster, 3, None, false);
+    assert_eq!((cluster.plan(), cluster.calls()), (vec![], vec![]), "a keeper that spoils all data must not cause endless copies");
+    assert!(cluster.notes().iter().any(|note| note.starts_with("the newest copy of volume data may be damaged")), "{:?}", cluster.notes());
+    cluster.advance(HOUR_MS);
+    assert_eq!(cluster.plan(), copied());
+    complete(&mut cluster);
+    assert_eq!(cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>(), [2, 4]);
+    assert_eq!(cluster.notes(), ["older copies of volume data may be damaged: `disco volume copies data` shows which"]);
+}
+
+#[test]
+fn a_restore_that_finds_damage_causes_a_new_copy_and_costs_no_history() {
+    for is_filled in [false, true] {
+        let mut cluster = declared(Backups { keep_ms: Some(10 * DAY_MS), ..Backups::default() }, "copies of volumes");
+        let kept_after = |cluster: &mut Cluster, days: u64| {
+            for _ in 0..days {
+                cluster.advance(DAY_MS);
+                cluster.plan();
+                complete(cluster);
+            }
+            cluster.state.repositories_of(1).map(|(number, _)| number).collect::<Vec<_>>()
+        };
+        assert_eq!(kept_after(&mut cluster, 12), [2, 3]);
+        cluster.apply(Command::Volume(FromCopy { name: "old".into(), node: NodeId(3), repository: 3, import: 7, at_ms: None }));
+        damage(&mut cluster, 3, Some(4), is_filled);
+        assert_eq!(cluster.state.volume("old").is_some(), is_filled);
+        assert_eq!((cluster.plan(), complete(&mut cluster)), (copied(), vec!["data".to_owned()]));
+        assert_eq!(kept_after(&mut cluster, 9), [2, 3, 5]);
+        assert!(!kept_after(&mut cluster, 2).contains(&3), "the damaged copies must be deleted after `keep`");
+    }
+}

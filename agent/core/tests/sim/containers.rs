@@ -355,6 +355,7 @@ impl World {
         let is_ending = self.workload.quiet || (self.options.on_loss && self.workload.patient);
         let outcome = match (luck, &order.fill_from) {
             (0, _) => CopyOutcome::Busy,
+            (2, _) if order.step.is_none() => CopyOutcome::Damaged { why: "a pack is missing".into(), is_filled: false },
             (1 | 2, _) => CopyOutcome::Failed("the disk is full".into()),
             _ if !is_up(self, keeper) || !is_up(self, &order.holder) => CopyOutcome::Failed("a node does not answer".into()),
             (_, Some(data)) => {
@@ -372,7 +373,7 @@ impl World {
             CopyOutcome::Copied(_) => Count::VolumesCopied,
             CopyOutcome::Filled if order.step.is_some() => Count::VolumesMoved,
             CopyOutcome::Filled => Count::VolumesFromCopies,
-            CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy => Count::CopiesFailed,
+            CopyOutcome::Failed(_) | CopyOutcome::Full(_) | CopyOutcome::Busy | CopyOutcome::Damaged { .. } => Count::CopiesFailed,
         });
         if matches!(outcome, CopyOutcome::Copied(_)) && order.step.is_none() && !is_ending && self.rng.chance(500) {
             self.go_on_with_copy(order.repository, order.volume);

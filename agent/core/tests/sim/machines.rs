@@ -78,6 +78,8 @@ impl Machines {
         state.apply(index, proposal.term, proposal);
         self.volumes.changed(&volumes, state, &entry.command, entry.asked);
         self.filled.changed(&volumes, state, &entry.command);
+        let spoiled = state.repositories().find(|(_, copies)| copies.is_due && copies.damaged_ms.is_some());
+        assert!(spoiled.is_none(), "violation: a copy goes into a damaged repository: {spoiled:?}");
         self.ailing = ailing(state, &self.ailing);
         judge(&before, state, &entry, cloud, self.exact);
     }

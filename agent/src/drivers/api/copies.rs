@@ -294,6 +294,9 @@ async fn connect(api: &Arc<Api>, order: &CopyOrder) -> Result<CopyOutcome, Statu
                         (CopyOutcome::Copied(_), true) | (CopyOutcome::Filled, false) => {
                             CopyOutcome::Failed("the node's answer does not match the request".into())
                         }
+                        (CopyOutcome::Damaged { why, is_filled }, _) => {
+                            CopyOutcome::Damaged { why, is_filled: is_filled && order.may_lack_files }
+                        }
                         (other, _) => other,
                     });
                 }

@@ -12,7 +12,7 @@ use crate::{
         runner::{
             copying::{PAUSE, RESUME, YES, enter_group},
             layers,
-            storage::{COPY_LOCK, beside, is_awaited, look, sized},
+            storage::{COPY_LOCK, LOST, beside, is_awaited, look, sized},
             wire::VolumeData,
         },
         syscall,
@@ -22,11 +22,11 @@ use crate::{
         limits::COPY_SPOOL_BYTES_MAX,
     },
 };
-use disco_copies::{GET_BYTES_MAX, Options, Place, Secret};
+use disco_copies::{Error, GET_BYTES_MAX, Options, Place, Secret};
 use std::{
     ffi::OsString,
     fs::{self, File, TryLockError},
-    io::{self, ErrorKind, Read, Write},
+    io::{self, BufRead, BufReader, ErrorKind, Read, Write},
     os::{fd::AsFd, unix::net::UnixStream},
     path::{Path, PathBuf},
     process::ExitCode,
@@ -40,6 +40,8 @@ const FOLDER: &str = "data";
 const UNASKED_BYTES_MAX: u64 = 10 << 30;
 /// The maximum number of files in one folder of a repository.
 const FILES_MAX: u64 = 100_000;
+/// A message names at most this many of the files that a restore has left out.
+const LOST_NAMES_MAX: usize = 8;
 /// This process lowers its priority so that copies do not slow down services. The change is small, because at a very low priority a copy
 /// would never finish on a node whose processors are always busy.
 const NICE: i32 = 5;
@@ -56,11 +58,12 @@ pub fn main(mut arguments: impl Iterator<Item = OsString>) -> ExitCode {
     if let Err(error) = syscall::lower_priority(NICE) {
         log::warn!("cannot lower the priority of this process: {error}");
     }
-    let (mut files, mut runner) = (Files { stream: files.into(), is_full: false, lock: None }, UnixStream::from(runner));
+    let (mut files, mut runner) = (Files { stream: files.into(), is_full: false, is_damaged: false, lock: None }, UnixStream::from(runner));
     let Ok(Some(order)) = receive::<ChildOrder>(&mut files.stream) else { return ExitCode::FAILURE };
     let outcome = carry_out(&order, &path, &mut files, &mut runner);
     let outcome = outcome.unwrap_or_else(|why| match files.is_full {
         _ if files.must_give_way() => CopyOutcome::Busy,
+        _ if files.is_damaged && order.reports_damage => CopyOutcome::Damaged { why, is_filled: false },
         true => CopyOutcome::Full(why),
         false => CopyOutcome::Failed(why),
     });
@@ -81,13 +84,14 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
     }
     files.lock = Some(lock);
     let size = order.size.filter(|_| order.fill_from.is_some());
+    let lost = order.may_lack_files.then(|| beside(path, LOST));
     let path = &sized::enter(path, size).map_err(|error| error.to_string())?;
     if let Some(snapshot) = &order.fill_from {
         // The volume may be filled already: the leader repeats its order if it did not get the answer.
         if !path.exists() {
-            fill(path, files, &secret, snapshot, order.is_move).map_err(|why| sized::with_size(why, size))?;
+            fill(path, files, &secret, snapshot, order.is_move, lost.as_deref()).map_err(|why| sized::with_size(why, size))?;
         }
-        return Ok(CopyOutcome::Filled);
+        return lost.map_or(Ok(CopyOutcome::Filled), |lost| salvaged(&lost).map_err(|error| format!("{}: {error}", lost.display())));
     }
     if !path.exists() {
         return Err(format!("its folder is gone, or no task has used it yet: there is no {}", path.display()));
@@ -114,11 +118,11 @@ fn carry_out(order: &ChildOrder, path: &Path, files: &mut Files, runner: &mut Un
         skip: order.skip.clone(),
         pause_max: Duration::from_millis(order.pause_ms),
     };
-    disco_copies::create(files, &secret).map_err(|error| error_text(&error))?;
-    let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| error_text(&error))?;
+    disco_copies::create(files, &secret).map_err(|error| files.failed(&error))?;
+    let copied = disco_copies::copy(files, &secret, &[(FOLDER, path)], &options, &mut pause).map_err(|error| files.failed(&error))?;
     if order.is_to_prove {
         let checked = disco_copies::check(files, &secret, &copied.snapshot);
-        checked.map_err(|error| format!("the copy cannot be read back: {}", error_text(&error)))?;
+        checked.map_err(|error| format!("the copy cannot be read back: {}", files.failed(&error)))?;
     }
     let since = paused_at.unwrap_or_default().as_millis() as u64;
     Ok(CopyOutcome::Copied(CopyRecord {
@@ -154,14 +158,24 @@ fn size_refusal(name: &str, data: &VolumeData, room: u64, is_first: bool) -> Opt
 }
 
 /// Restores a snapshot into a new volume. The files go into a temporary folder, which is renamed to `path` when all files are on the disk.
-fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool) -> Result<(), String> {
+/// `lost`: if set, damaged files are left out, and listed in this file.
+fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move: bool, lost: Option<&Path>) -> Result<(), String> {
     let new = beside(path, "new");
     let cannot = |error: io::Error| format!("cannot write the volume: {error}");
     // Delete what an interrupted process may have left behind.
     layers::delete(&new).and_then(|()| fs::create_dir(&new)).map_err(cannot)?;
     let filled = new.join(FOLDER);
     let snapshot = if snapshot == LATEST { LATEST.to_owned() } else { whole_id(files, snapshot)? };
-    let restored = disco_copies::restore(files, secret, &snapshot, FOLDER, &filled).map_err(|error| error_text(&error))?;
+    let restored = match lost.map(File::create).transpose().map_err(cannot)? {
+        Some(mut list) => {
+            // `{:?}` escapes line breaks, so that each name is one line.
+            let restored = disco_copies::salvage(files, secret, &snapshot, FOLDER, &filled, &mut |name| writeln!(list, "{name:?}"));
+            list.sync_all().map_err(cannot)?;
+            restored
+        }
+        None => disco_copies::restore(files, secret, &snapshot, FOLDER, &filled),
+    };
+    let restored = restored.map_err(|error| files.failed(&error))?;
     if is_move && restored.without_owner > 0 {
         return Err(format!("the new node cannot set the owners or extended attributes of {} files", restored.without_owner));
     }
@@ -175,10 +189,28 @@ fn fill(path: &Path, files: &mut Files, secret: &Secret, snapshot: &str, is_move
     sync().map_err(cannot)
 }
 
+/// The outcome of a restore that has listed the damaged files in the file `lost`.
+fn salvaged(lost: &Path) -> io::Result<CopyOutcome> {
+    let mut lines = match File::open(lost) {
+        // An earlier order has filled the volume, and found no damage.
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(CopyOutcome::Filled),
+        list => BufReader::new(list?).lines(),
+    };
+    let names = lines.by_ref().take(LOST_NAMES_MAX).collect::<io::Result<Vec<_>>>()?;
+    if names.is_empty() {
+        return fs::remove_file(lost).map(|()| CopyOutcome::Filled);
+    }
+    let count = lines.try_fold(names.len(), |count, line| line.map(|_| count + 1))?;
+    let more = if count > names.len() { ", …" } else { "" };
+    let why = format!("{count} of the copy's files or folders cannot be read: {}{more}", names.join(", "));
+    Ok(CopyOutcome::Damaged { why, is_filled: true })
+}
+
 /// Finds a snapshot's full id. For older snapshots, the cluster keeps only a prefix of the id.
 fn whole_id(files: &mut Files, beginning: &str) -> Result<String, String> {
     let names = files.list("snapshots").map_err(|error| format!("cannot reach the copies: {error}"))?;
     let id = names.iter().filter_map(|(name, _)| name.strip_prefix("snapshots/")).find(|id| id.starts_with(beginning));
+    files.is_damaged |= id.is_none();
     id.map(str::to_owned).ok_or_else(|| format!("the repository has no snapshot {beginning}"))
 }
 
@@ -209,6 +241,8 @@ struct Files {
     stream: UnixStream,
     /// The keeper has too little room.
     is_full: bool,
+    /// A file of the repository is missing or was changed.
+    is_damaged: bool,
     /// The volume's lock, once this process has acquired it.
     lock: Option<File>,
 }
@@ -218,6 +252,12 @@ impl Files {
     /// volume's disk must leave this node.
     fn must_give_way(&self) -> bool {
         self.lock.as_ref().is_some_and(is_awaited)
+    }
+
+    /// Remembers whether the error is damage, and returns its text.
+    fn failed(&mut self, error: &Error) -> String {
+        self.is_damaged |= matches!(error, Error::Damaged { .. });
+        error_text(error)
     }
 
     fn ask(&mut self, ask: FileAsk) -> io::Result<()> {

@@ -55,7 +55,8 @@ pub fn serve(files: &mut dyn Store, asks: &Receiver<Vec<u8>>, answers: &Sender<V
         let last = match answered {
             Ok(()) => FileAnswer::Done,
             Err(error) => FileAnswer::Failed {
-                is_missing: error.kind() == ErrorKind::NotFound,
+                // A file on a bad sector is lost like a missing one.
+                is_missing: error.kind() == ErrorKind::NotFound || error.raw_os_error() == Some(libc::EIO),
                 is_full: error.kind() == ErrorKind::StorageFull,
                 why: error.to_string(),
             },

@@ -47,6 +47,14 @@ pub struct ChildOrder {
     /// When a volume is filled from a snapshot: the size limit of the new volume, in bytes.
     #[n(18)]
     pub size: Option<u64>,
+    /// See [`CopyOrder::reports_damage`].
+    #[n(19)]
+    #[cbor(default)]
+    pub reports_damage: bool,
+    /// See [`CopyOrder::may_lack_files`].
+    #[n(20)]
+    #[cbor(default)]
+    pub may_lack_files: bool,
 }
 
 impl ChildOrder {
@@ -64,6 +72,8 @@ impl ChildOrder {
             pause_ms: how.pause_ms,
             skip: how.skip,
             size: order.size,
+            reports_damage: order.reports_damage,
+            may_lack_files: order.may_lack_files,
         }
     }
 }

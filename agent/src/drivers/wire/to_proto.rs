@@ -204,10 +204,10 @@ fn copies((repository, copies): (u64, Repository), cluster: ClusterId) -> v1::Vo
     let node = copies.node().map(|node| node.to_string()).unwrap_or_default();
     let bucket = copies.folder(cluster, repository).map(|folder| format!("s3:{}/{}", folder.endpoint, folder.path)).unwrap_or_default();
     let earlier = copies.earlier.iter().map(|copy| v1::EarlierCopy { at_ms: copy.at_ms, snapshot: copy.snapshot() }).collect();
-    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, .. } = copies;
+    let Repository { newest, is_due: due, problem, changed_ms, proved_ms, damaged_ms, .. } = copies;
     let (snapshot, at_ms, bytes) = newest.map(|copy| (copy.snapshot, copy.at_ms, copy.bytes)).unwrap_or_default();
-    let proved_ms = proved_ms.unwrap_or_default();
-    v1::VolumeCopies { repository, node, bucket, at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms, earlier }
+    let (proved_ms, damaged) = (proved_ms.unwrap_or_default(), damaged_ms.is_some());
+    v1::VolumeCopies { repository, node, bucket, at_ms, bytes, snapshot, due, problem, changed_ms, proved_ms, earlier, damaged }
 }
 
 fn given_up_volume(volume: GivenUpVolume) -> v1::Volume {

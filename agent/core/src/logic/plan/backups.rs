@@ -26,6 +26,8 @@ const AGAIN_MS: u64 = HOUR_MS;
 const FAILURES_MAX: u32 = 3;
 /// The status has at most this many notes about failed copies.
 const NOTES_MAX: usize = 8;
+/// How long the status mentions damaged copies after the volume has been copied again.
+const DAMAGE_NOTED_MS: u64 = 7 * 24 * HOUR_MS;
 
 /// Requests at most one copy per plan, because one request also covers the volumes of linked services.
 pub(super) fn decide(input: &PlanInput, decisions: &mut Vec<Decision>) {
@@ -69,8 +71,11 @@ fn is_due(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) -
     // because it already has data that is worth copying.
     let is_new = volume.made_ms >= begin && state.repositories_of(volume.number).all(|(_, copies)| copies.newest.is_none());
     let is_coming = |copies: &Repository| copies.is_due && copies.node().is_none_or(|node| input.has_alive(node));
-    let is_done = state.copies_elsewhere(volume).any(|copies| is_coming(copies) || copies.at_ms() >= Some(begin));
+    let mut sound = state.copies_elsewhere(volume).filter(|copies| copies.damaged_ms.is_none());
+    let is_done = sound.any(|copies| is_coming(copies) || copies.at_ms() >= Some(begin));
     let failed = state.last_tried(volume).filter(|last| !last.problem.is_empty() && last.changed_ms >= begin);
+    // Damage that a restore has found is no reason to wait.
+    let failed = failed.filter(|last| last.failures > 0 || last.damaged_ms.is_none());
     let rests = failed.is_some_and(|last| last.failures >= FAILURES_MAX || now < last.changed_ms.saturating_add(AGAIN_MS));
     !is_new && !is_done && !rests
 }
@@ -99,6 +104,17 @@ fn overdue(input: &PlanInput, name: &str, volume: &VolumeRecord, every_ms: u64) 
 
 fn last_failure<'a>(input: &'a PlanInput, volume: &VolumeRecord) -> Option<&'a str> {
     input.state.last_tried(volume).filter(|last| last.failures > 0).map(|last| last.problem.as_str()).filter(|why| !why.is_empty())
+}
+
+/// A note if the volume's newest copy is in a damaged repository, or if damage was found recently.
+fn damage(input: &PlanInput, name: &str, volume: &VolumeRecord) -> Option<String> {
+    let copied = || input.state.repositories_of(volume.number).map(|(_, copies)| copies).filter(|copies| copies.newest.is_some());
+    let found_ms = copied().filter_map(|copies| copies.damaged_ms).max()?;
+    if copied().max_by_key(|copies| copies.at_ms())?.damaged_ms.is_some() {
+        return Some(format!("the newest copy of volume {name} may be damaged: `disco volume backup {name}` makes a new one"));
+    }
+    let is_recent = input.stamp_ms() < found_ms.saturating_add(DAMAGE_NOTED_MS);
+    is_recent.then(|| format!("older copies of volume {name} may be damaged: `disco volume copies {name}` shows which"))
 }
 
 /// Whether the cluster has a second node or a bucket for the volume's copies, even if that node or bucket cannot accept copies now.
@@ -130,7 +146,8 @@ pub fn notes(input: &PlanInput) -> Vec<String> {
     let (copied, alone): (Vec<_>, Vec<_>) = wanted(input).partition(|(name, ..)| has_second_disk(input, name));
     let recent = copied.into_iter().filter(|(name, volume, every_ms)| overdue(input, name, volume, *every_ms).is_none());
     let failed = recent.filter_map(|(name, volume, _)| Some(format!("volume {name} was not copied: {}", last_failure(input, volume)?)));
-    let mut notes: Vec<String> = failed.take(NOTES_MAX).chain(losses::notes(input)).collect();
+    let damaged = input.state.volumes().filter_map(|(name, volume)| damage(input, name, volume));
+    let mut notes: Vec<String> = failed.chain(damaged).take(NOTES_MAX).chain(losses::notes(input)).collect();
     if !alone.is_empty() {
         let names = bounded(&alone.iter().map(|(name, ..)| *name).collect::<Vec<_>>().join(", "), EVENT_TEXT_BYTES_MAX);
         notes.push(format!(

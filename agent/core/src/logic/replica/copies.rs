@@ -20,6 +20,8 @@ use crate::{
 
 /// How often a copy is verified by reading it back, which transfers all of its data.
 const PROVED_EVERY_MS: u64 = 7 * 24 * 3_600_000;
+/// A copy that a user asks for is read back if the last copy had at most this size. At the default rate, that takes 26 seconds.
+const ALWAYS_PROVED_BYTES_MAX: u64 = 512 << 20;
 
 impl Replica {
     /// Starts the copy, restore or move of this volume. Returns `None` if the state has changed since the plan was made and there is
@@ -58,6 +60,8 @@ impl Replica {
             fill_from: None,
             is_planned: false,
             is_to_prove: false,
+            reports_damage: state.allows(8),
+            may_lack_files: false,
             is_first: false,
             size: state.size_of(name),
             how: Backup { pause_ms: 0, ..NIGHTLY.clone() },
@@ -75,14 +79,18 @@ impl Replica {
             });
         }
         if let Some(new) = new {
-            return Some(CopyOrder { fill_from: Some(new.copy.as_ref()?.snapshot.clone()), ..plain });
+            // An incomplete copy never takes the place of its volume. It is restored only under another name.
+            let may_lack_files = plain.reports_damage && state.repository(repository)?.name != name;
+            return Some(CopyOrder { fill_from: Some(new.copy.as_ref()?.snapshot.clone()), may_lack_files, ..plain });
         }
         let (copies, how) = (state.repository(repository)?, state.backup_of(name).clone());
         let running = state.tasks.values().filter(|task| task.wanted && task.seen.state == TaskState::Running && task.node == record.node);
         let users = running.filter(|task| !how.before.is_empty() && state.users_of_volume(name).any(|user| user == task.service));
+        let is_small = copies.newest.as_ref().is_none_or(|copy| copy.bytes <= ALWAYS_PROVED_BYTES_MAX);
+        let is_unproved = copies.proved_ms.is_none_or(|proved| at_ms >= proved.saturating_add(PROVED_EVERY_MS));
         Some(CopyOrder {
             is_planned: copies.is_planned,
-            is_to_prove: copies.proved_ms.is_none_or(|proved| at_ms >= proved.saturating_add(PROVED_EVERY_MS)),
+            is_to_prove: is_unproved || (is_small && !copies.is_planned),
             is_first: state.repositories_of(volume).all(|(_, copies)| copies.newest.is_none()),
             task: users
                 .min_by_key(|task| (state.rank_of(&task.service), &task.service))
@@ -162,6 +170,11 @@ impl Replica {
                 VolumeChange::Copied { repository, copy: CopyRecord { at_ms, ..copy } }
             }
             (CopyOutcome::Filled, None) => VolumeChange::Filled(volume),
+            (CopyOutcome::Damaged { why, is_filled }, None) if self.state.allows(8) => {
+                VolumeChange::Damaged { repository, volume: is_new.then_some(volume), why: bounded(&why, EVENT_TEXT_BYTES_MAX), is_filled }
+            }
+            // Another attempt of a move would use the same repository.
+            (CopyOutcome::Damaged { why, .. }, _) => failed(&why, step.is_some()),
             (CopyOutcome::Failed(why), _) => failed(&why, false),
             (CopyOutcome::Full(why), _) => failed(&why, true),
             (CopyOutcome::Busy, _) => return,

@@ -84,8 +84,8 @@ impl State {
 
     /// Returns the repository at this keeper that still accepts new copies of the volume.
     fn open_repository(&self, volume: &VolumeRecord, keeper: &Keeper) -> Option<u64> {
-        let is_open =
-            |copies: &Repository| copies.origin.is_none() && self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        let is_young = |copies: &Repository| self.stamp_ms < copies.made_ms.saturating_add(self.kept_ms(&copies.name));
+        let is_open = |copies: &Repository| copies.origin.is_none() && copies.damaged_ms.is_none() && is_young(copies);
         self.repositories_of(volume.number)
             .filter(|(_, copies)| copies.keeper == *keeper && is_open(copies))
             .map(|(number, _)| number)
@@ -146,9 +146,11 @@ impl State {
 
     pub(super) fn volume_copied(&mut self, number: u64, copy: CopyRecord) -> Outcome {
         let now = self.stamp_ms;
-        let recent_ms = self.repository(number).map_or(0, |copies| self.kept_ms(&copies.name).min(VOLUME_KEPT_MS));
+        let kept_ms = self.repository(number).map_or(0, |copies| self.kept_ms(&copies.name));
         let listed_max = (EARLIER_COPIES_MAX / self.repositories().count().max(1)).min(EARLIER_COPIES_PER_REPOSITORY_MAX);
-        let Some(repository) = self.change_repository(number).filter(|repository| !repository.is_over) else { return Outcome::Done };
+        // A restore may have found damage while this copy was being made.
+        let sound = self.change_repository(number).filter(|repository| !repository.is_over && repository.damaged_ms.is_none());
+        let Some(repository) = sound else { return Outcome::Done };
         if copy.is_proved {
             repository.proved_ms = Some(copy.at_ms);
         }
@@ -163,20 +165,48 @@ impl State {
         // If the volume now has too many repositories, the least useful one is deleted. Copies on the volume's own node are the least
         // useful. A restored volume may have such copies.
         let own = self.volume_by_number(volume).map(|(_, volume)| Keeper::Node(volume.node));
-        let filled = || self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
+        // A damaged repository does not push out a sound one, nor the other way round: most of its files are still readable.
+        let filled = self.repositories_of(volume).filter(|(_, copies)| copies.newest.is_some());
+        let (damaged, sound): (Vec<_>, Vec<_>) = filled.partition(|(_, copies)| copies.damaged_ms.is_some());
         // If two repositories both have recent copies, the older repository is kept. Otherwise, changing the keeper twice in a short time
         // would delete all history.
         let worth = |(other, copies): &(u64, &Repository)| {
             // Do not use `changed_ms`, because a restore from an old repository also updates that field.
             let at_ms = copies.at_ms().unwrap_or_default();
-            let is_recent = now < at_ms.saturating_add(recent_ms);
+            let is_recent = now < at_ms.saturating_add(kept_ms.min(VOLUME_KEPT_MS));
             (Some(&copies.keeper) != own.as_ref(), is_recent, if is_recent { u64::MAX - other } else { at_ms })
         };
-        let oldest = filled().filter(|(other, _)| *other != number).min_by_key(worth).map(|(oldest, _)| oldest);
-        if filled().count() > REPOSITORIES_PER_VOLUME_MAX
-            && let Some(oldest) = oldest.and_then(|oldest| self.change_repository(oldest))
+        let surplus = |all: &[(u64, &Repository)], max: usize| {
+            let oldest = all.iter().copied().filter(|(other, _)| *other != number).min_by_key(worth);
+            oldest.filter(|_| all.len() > max).map(|(oldest, _)| oldest)
+        };
+        let expired = damaged.iter().find(|(_, copies)| now >= copies.at_ms().unwrap_or_default().saturating_add(kept_ms));
+        let over = [surplus(&sound, REPOSITORIES_PER_VOLUME_MAX), expired.map(|(expired, _)| *expired).or(surplus(&damaged, 1))];
+        for over in over.into_iter().flatten() {
+            if let Some(over) = self.change_repository(over) {
+                over.is_over = true;
+            }
+        }
+        Outcome::Done
+    }
+
+    /// Records that a copy, or the restore into the new volume `volume`, has found damage. A copy that is due goes into a new repository.
+    pub(super) fn copies_damaged(&mut self, number: u64, volume: Option<u64>, why: String, is_filled: bool) -> Outcome {
+        let now = self.stamp_ms;
+        let Some(copies) = self.change_repository(number) else { return self.volume_copy_failed(number, volume, why, false) };
+        let before = copies.clone();
+        (copies.damaged_ms, copies.is_due) = (before.damaged_ms.or(Some(now)), false);
+        if let Some(new) = volume.filter(|_| is_filled) {
+            self.volume_filled(new);
+        }
+        // If the new volume has got its name, this only records what it lacks.
+        self.volume_copy_failed(number, volume, why, false);
+        // If already the first copy of a repository is damaged, the keeper may be broken. So wait, as after any other failure.
+        let of = self.volume_by_number(before.volume).map(|(name, of)| (name.to_owned(), of.clone()));
+        if let Some((name, of)) = of.filter(|_| before.is_due && before.newest.is_some() && !before.is_over)
+            && self.has_repository_for(&of, &before.keeper)
         {
-            oldest.is_over = true;
+            self.make_due(&name, &of, before.keeper, before.is_planned, before.turn);
         }
         Outcome::Done
     }

@@ -28,6 +28,7 @@ impl State {
             }
             VolumeChange::Filled(number) => self.volume_filled(number),
             VolumeChange::CopyFailed { repository, volume, why, is_full } => self.volume_copy_failed(repository, volume, why, is_full),
+            VolumeChange::Damaged { repository, volume, why, is_filled } => self.copies_damaged(repository, volume, why, is_filled),
             VolumeChange::Move { name, node } => self.volume_move(&name, node),
             VolumeChange::Moved { repository, step, snapshot } => self.move_step_done(repository, step, snapshot),
             VolumeChange::MoveFailed { repository, why, is_final } => self.move_failed(repository, &why, is_final),

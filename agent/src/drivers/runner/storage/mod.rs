@@ -14,5 +14,5 @@ pub mod sized;
 mod tool;
 
 pub use look::{check_present, look};
-pub use paths::{COPY_LOCK, beside, delete};
+pub use paths::{COPY_LOCK, LOST, beside, delete};
 pub use resize::{is_awaited, prepare};

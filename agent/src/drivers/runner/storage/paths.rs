@@ -9,6 +9,8 @@ use std::{
 
 /// Extension of the lock file that a process holds while it copies the volume.
 pub const COPY_LOCK: &str = "lock";
+/// Extension of the list of the files that a restore from a damaged copy has left out.
+pub const LOST: &str = "lost";
 /// Extension of the file that the runner locks while it checks or changes the volume's size.
 pub(super) const SIZE_LOCK: &str = "size-lock";
 /// Extension of the second copy that exists while a volume is created or resized. The new volume is written under this name. After the two
@@ -47,7 +49,7 @@ pub fn delete(path: &Path) -> io::Result<()> {
         Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
         _ => {}
     }
-    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK].iter().try_for_each(|extension| remove(&beside(path, extension)))
+    ["old", "new", SPARE, GROWS, MOUNT, SIZE_LOCK, COPY_LOCK, LOST].iter().try_for_each(|extension| remove(&beside(path, extension)))
 }
 
 /// Deletes a file or a folder, if there is one.
@@ -66,7 +68,7 @@ mod tests {
         for name in ["data.3/inner", ".data.3.new", ".data.3.mount", "data.4"] {
             fs::create_dir_all(folder.path().join(name)).expect("the disk works");
         }
-        for extension in [COPY_LOCK, SIZE_LOCK, SPARE, GROWS] {
+        for extension in [COPY_LOCK, SIZE_LOCK, SPARE, GROWS, LOST] {
             fs::write(beside(&path, extension), []).expect("the disk works");
         }
         for _ in 0..2 {

@@ -1,0 +1,66 @@
+//! Tests that a copy does not rely on files that the repository has lost, and that the rest of a damaged copy can be restored.
+
+use crate::{SECRET, copy_now, files::noise, folder, options};
+use disco_copies::{Error, Folder, Place, check, copy, create, restore, salvage};
+use std::{
+    fs,
+    os::unix::fs::FileExt,
+    path::{Path, PathBuf},
+};
+
+/// Copies the files `a`, `b` and `c`, of 100 kB each. Returns the repository, the snapshot, and the pack with the files' content.
+fn copied(around: &Path) -> (Folder, String, PathBuf) {
+    let (data, mut place) = (around.join("data"), Folder(around.join("repository")));
+    fs::create_dir(&data).and_then(|()| fs::create_dir(&place.0)).expect("folders");
+    for (seed, name) in (1..).zip(["a", "b", "c"]) {
+        fs::write(data.join(name), noise(seed, 100_000)).expect("a file");
+    }
+    create(&mut place, &SECRET).expect("a repository");
+    let snapshot = copy_now(&mut place, &data, around).snapshot;
+    let packs = (0..=255).flat_map(|byte| place.list(&format!("data/{byte:02x}")).expect("a list"));
+    let (pack, _) = packs.max_by_key(|(_, length)| *length).expect("a pack");
+    let pack = place.0.join(pack);
+    (place, snapshot, pack)
+}
+
+#[test]
+fn a_copy_notices_a_pack_that_is_missing_or_too_short() {
+    let spoil: [fn(&Path) -> std::io::Result<()>; 2] = [|pack| fs::remove_file(pack), |pack| fs::write(pack, "short")];
+    for spoil in spoil {
+        let around = folder();
+        let (mut place, _, pack) = copied(around.path());
+        spoil(&pack).expect("the disk works");
+        let copied = copy(&mut place, &SECRET, &[("data", &around.path().join("data"))], &options(around.path()), &mut |_| Ok(()));
+        assert!(matches!(&copied, Err(Error::Damaged { name, .. }) if pack.ends_with(name)), "{copied:?}");
+        assert!(place.list("../data").is_err(), "a list must not leave the repository");
+    }
+}
+
+#[test]
+fn a_copy_stores_again_what_a_lost_index_file_has_listed() {
+    let around = folder();
+    let (data, (mut place, _, _)) = (around.path().join("data"), copied(around.path()));
+    let (index, _) = place.list("index").expect("a list").remove(0);
+    // The second copy has new trees in another index file, and reuses the chunks of the first.
+    fs::write(data.join("d"), "text").expect("a file");
+    copy_now(&mut place, &data, around.path());
+    place.delete(&index).expect("it is there");
+    let last = copy_now(&mut place, &data, around.path());
+    assert_eq!(check(&mut place, &SECRET, &last.snapshot).expect("the last copy is whole").files, 4);
+}
+
+#[test]
+fn a_damaged_copy_gives_back_its_readable_files_and_names_the_others() {
+    let around = folder();
+    let (mut place, snapshot, pack) = copied(around.path());
+    fs::File::options().write(true).open(pack).and_then(|pack| pack.write_all_at(&[0; 16], 150_000)).expect("the disk works");
+    let (into, mut lost) = (around.path().join("restored"), Vec::new());
+    assert!(matches!(restore(&mut place, &SECRET, &snapshot, "data", &into), Err(Error::Damaged { .. })));
+    let mut note = |path: &Path| {
+        lost.push(path.to_owned());
+        Ok(())
+    };
+    salvage(&mut place, &SECRET, &snapshot, "data", &into, &mut note).expect("the file list is readable");
+    assert_eq!(lost, [Path::new("b")]);
+    assert!(["a", "b", "c"].map(|name| fs::read(into.join(name)).ok()) == [Some(noise(1, 100_000)), None, Some(noise(3, 100_000))]);
+}
