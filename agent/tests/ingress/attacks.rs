@@ -6,6 +6,10 @@ use crate::{
     rig::{Rig, ask, get, read},
     task::Task,
 };
+use agent::{
+    drivers::syscall::raise_files_max,
+    model::limits::{VISITORS_CROWDED, VISITORS_MAX},
+};
 use base64::{Engine, engine::general_purpose::STANDARD};
 use std::{
     io::{Read as _, Write as _},
@@ -97,23 +101,27 @@ fn slow_requests_do_not_block_other_visitors() {
     let (rig, task) = (Rig::new(), Task::start(LONG));
     rig.serve(&[&task]);
     let mut slow: Vec<TcpStream> = Vec::new();
-    for _ in 0..300 {
+    raise_files_max().expect("the soft limit can be raised");
+    for _ in 0..VISITORS_CROWDED {
         let mut stream = rig.plain();
         stream.write_all(b"GET / HTTP/1.1\r\nHost: plain.example.org\r\nA: ").expect("the process reads");
         slow.push(stream);
     }
-    for _ in 0..20 {
-        let begun = Instant::now();
-        has(&ask(&mut rig.tls(), &get("/", "example.org", "")), &["HTTP/1.1 200"]);
-        assert!(begun.elapsed() < Duration::from_secs(5));
+    // To make room, the server must close the connections that have been silent the longest, well before their time limit of 30 s.
+    let (begun, mut visitors) = (Instant::now(), Vec::new());
+    let is_open = |mut stream: &TcpStream| {
+        stream.set_nonblocking(true).expect("it is a socket");
+        stream.read(&mut [0; 1024]).is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+    };
+    while slow[..10].iter().any(is_open) {
+        let (asked, mut visitor) = (Instant::now(), rig.tls());
+        has(&ask(&mut visitor, &get("/", "example.org", "")), &["HTTP/1.1 200"]);
+        assert!(asked.elapsed() < Duration::from_secs(5));
+        assert!(begun.elapsed() < LONG, "the silent connections stay open");
+        visitors.push(visitor);
+        std::thread::sleep(Duration::from_millis(100));
     }
-    // To make room, the server should have closed the connections that had been silent the longest.
-    let mut closed = 0;
-    for stream in &mut slow[..150] {
-        stream.set_read_timeout(Some(Duration::from_secs(10))).expect("a time above 0");
-        closed += usize::from(matches!(stream.read(&mut [0; 1024]), Ok(0)) || stream.read(&mut [0; 1024]).is_err());
-    }
-    assert!(closed > 100, "only {closed} of 150 were closed");
+    assert!(slow[VISITORS_CROWDED / 2..].iter().all(is_open), "each new visitor may close only one connection");
 }
 
 /// Over HTTP/2, each connection carries several requests. In this test, the visitors ask for responses that never end, and announce the
@@ -146,6 +154,38 @@ fn answers_that_no_visitor_reads_need_little_memory() {
     let anonymous = status.lines().find_map(|line| line.strip_prefix("RssAnon:")?.trim().strip_suffix(" kB")?.parse::<u64>().ok());
     let anonymous = anonymous.expect("Linux 4.5 and later report RssAnon");
     assert!(anonymous < 48 * 1024, "{anonymous} kB");
+}
+
+/// New connections do not make room for each other, so the process must have the memory for as many as it accepts.
+#[test]
+fn as_many_idle_visitors_as_a_node_accepts_fit_into_the_memory_limit() {
+    const SAMPLE: usize = 256;
+    let headers = [&[0x82, 0x87, 0x84, 0x01, 15][..], b"www.example.org"].concat();
+    let http2 = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &frame(4, 0, 0, &[]), &frame(1, 5, 1, &headers)].concat();
+    for (protocol, request) in [("http/1.1", get("/", "www.example.org", "").into_bytes()), ("h2", http2)] {
+        let rig = Rig::new();
+        rig.serve(&[]);
+        let pid = rig.pid();
+        let number = |file: &str, name: &str| {
+            let text = std::fs::read_to_string(format!("/proc/{pid}/{file}")).expect("the process still runs");
+            text.lines()
+                .find_map(|line| line.strip_prefix(name)?.split_whitespace().next()?.parse::<usize>().ok())
+                .expect("Linux reports it")
+        };
+        let visitor = |_| {
+            let mut visitor = rig.try_tls("www.example.org", protocol).expect("the certificate has this name");
+            visitor.sock.set_nodelay(true).and_then(|()| visitor.write_all(&request)).expect("the process reads");
+            visitor
+        };
+        let before = number("status", "VmData:") * 1024;
+        let mut visitors: Vec<_> = (0..SAMPLE).map(visitor).collect();
+        for visitor in &mut visitors {
+            visitor.read_exact(&mut [0]).expect("the process answers");
+        }
+        let each = (number("status", "VmData:") * 1024).saturating_sub(before) / SAMPLE;
+        println!("{protocol}: {each} bytes for each visitor");
+        assert!(before + each * VISITORS_MAX < number("limits", "Max data size"), "{protocol}: {each} bytes for each visitor");
+    }
 }
 
 #[test]

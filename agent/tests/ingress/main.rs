@@ -216,3 +216,24 @@ fn the_process_ends_when_its_node_is_gone() {
         thread::sleep(Duration::from_millis(50));
     }
 }
+
+#[test]
+fn new_visitors_do_not_close_each_other_beside_many_websockets() {
+    let (rig, task) = (Rig::new(), Task::start(LONG));
+    rig.serve(&[&task]);
+    let websocket = |_| {
+        let mut visitor = rig.plain();
+        let request = get("/", "plain.example.org", "Connection: upgrade\r\nUpgrade: websocket\r\n");
+        visitor.write_all(request.as_bytes()).expect("the process reads");
+        has(&read(&mut visitor, Some("\r\n\r\n")), &["HTTP/1.1 101"]);
+        visitor
+    };
+    let _held: Vec<_> = (0..120).map(websocket).collect();
+    // Visitors from far away are all connected before the first request arrives.
+    let mut visitors: Vec<_> = (0..60).map(|_| rig.tls()).collect();
+    for _ in 0..2 {
+        for visitor in &mut visitors {
+            has(&ask(visitor, &get("/", "example.org", "")), &["HTTP/1.1 200"]);
+        }
+    }
+}

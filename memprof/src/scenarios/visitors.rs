@@ -57,7 +57,7 @@ fn port_of(cluster: &Cluster, node: &str) -> Option<String> {
     Some(nodes.iter().find(|known| known["node"] == node)?["http"].as_str()?.to_owned())
 }
 
-/// Loads the page, and keeps the connection open. Once the node has 96 idle connections, it closes the oldest ones.
+/// Loads the page, and keeps the connection open.
 fn visit(address: &str) -> io::Result<TcpStream> {
     let mut connection = TcpStream::connect(address)?;
     connection.set_read_timeout(Some(ANSWER_MAX))?;

@@ -235,11 +235,11 @@ pub const PUBLIC_HOSTS_MAX: usize = 64;
 pub const PUBLIC_NAMES_MAX: usize = 256;
 pub const PUBLIC_HOST_BYTES_MAX: usize = 253;
 pub const PUBLIC_PATH_BYTES_MAX: usize = 256;
-/// Limits for the connections of visitors to one node: the total number, and the number from one address. Once `VISITORS_IDLE_MAX` is
-/// reached, the node closes the longest-idle connection whenever a new one arrives.
+/// Limits for the connections of visitors to one node: the total number, and the number from one address. From `VISITORS_CROWDED` on,
+/// each new connection closes the longest-idle one, if that has been idle for some seconds.
 pub const VISITORS_MAX: usize = 2048;
 pub const VISITORS_PER_ADDRESS_MAX: usize = 128;
-pub const VISITORS_IDLE_MAX: usize = 96;
+pub const VISITORS_CROWDED: usize = 1024;
 /// Maximum size of the header lines of a visitor's request.
 pub const REQUEST_HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Maximum number of concurrent requests on one HTTP/2 connection of a visitor. If the visitor does not read the responses, each response

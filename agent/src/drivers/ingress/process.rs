@@ -36,8 +36,9 @@ const LOOK_WHEN_QUIET: Duration = Duration::from_secs(5);
 /// The process exits if the daemon has not sent a routing table within this time after startup.
 const FIRST_TABLE: Duration = Duration::from_secs(10);
 /// The memory limit of this process. If a flood of visitors needs more memory, only this process fails, instead of the whole node. The full
-/// size of each thread's stack counts against the limit, although most of the stack is unused.
-const DATA_BYTES_MAX: u64 = 96 * 1024 * 1024;
+/// size of each thread's stack counts against the limit, although most of the stack is unused. `VISITORS_MAX` idle HTTP/2
+/// connections take about 92 MiB.
+const DATA_BYTES_MAX: u64 = 128 * 1024 * 1024;
 /// If memory runs out, the kernel ends this process before the tasks and the daemon.
 const OOM_SCORE: i32 = 500;
 

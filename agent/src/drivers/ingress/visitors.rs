@@ -1,6 +1,6 @@
 //! Limits the number of visitors' connections, and chooses which connection to close when there are too many.
 
-use crate::model::limits::{VISITORS_IDLE_MAX, VISITORS_MAX, VISITORS_PER_ADDRESS_MAX};
+use crate::model::limits::{VISITORS_CROWDED, VISITORS_MAX, VISITORS_PER_ADDRESS_MAX};
 use async_channel::{Receiver, Sender};
 use proto::Source;
 use std::{
@@ -15,6 +15,11 @@ use std::{
 
 /// How often to check whether a connection that was asked to close still has requests in progress.
 const LOOK: Duration = Duration::from_secs(1);
+/// How long a connection must have been idle before it has to make room. A younger one is in its handshake, or its next request may be on
+/// the way. For the last places, the shorter time applies, because a new visitor would soon be refused otherwise.
+const IDLE_MS: u64 = 5_000;
+const IDLE_MS_WHEN_FULL: u64 = 1_000;
+const LAST_PLACES: usize = 128;
 
 pub struct Visitors {
     begun: Instant,
@@ -55,25 +60,37 @@ impl Visitors {
     /// Counts a new connection. When the returned receiver gets a message, the connection must close as soon as it has no request in
     /// progress. `None`: there are too many connections, in total or from this address.
     pub fn admit(self: &Arc<Visitors>, address: IpAddr) -> Option<(Arc<Visitor>, Receiver<()>)> {
-        let address = address.to_canonical();
+        self.admit_at(address.to_canonical(), self.now())
+    }
+
+    fn admit_at(self: &Arc<Visitors>, address: IpAddr, now_ms: u64) -> Option<(Arc<Visitor>, Receiver<()>)> {
         let mut open = self.open();
         let from_here = open.from.get(&Source::of(address)).copied().unwrap_or(0);
-        if open.all.len() >= VISITORS_MAX || (from_here >= VISITORS_PER_ADDRESS_MAX && !address.is_loopback()) {
+        if from_here >= VISITORS_PER_ADDRESS_MAX && !address.is_loopback() {
             return None;
         }
         // Dropping the last reference to a visitor locks `open`. To avoid a deadlock, the references in `others` must be dropped only after
         // the lock is released.
-        let others: Vec<_> = match open.all.len() < VISITORS_IDLE_MAX {
+        let others: Vec<_> = match open.all.len() < VISITORS_CROWDED {
             true => Vec::new(),
             false => open.all.values().filter_map(Weak::upgrade).collect(),
         };
-        let idle = others.iter().filter(|other| other.requests.load(Relaxed) == 0 && !other.leave.is_full());
-        if let Some(longest) = idle.min_by_key(|other| other.idle_since.load(Relaxed)) {
+        let idle_ms = if open.all.len() + LAST_PLACES < VISITORS_MAX { IDLE_MS } else { IDLE_MS_WHEN_FULL };
+        let idle = others.iter().filter(|other| other.requests.load(Relaxed) == 0 && !other.leave.is_closed());
+        if let Some(longest) = idle.min_by_key(|other| other.idle_since.load(Relaxed))
+            && longest.idle_since.load(Relaxed) + idle_ms <= now_ms
+        {
             let _ = longest.leave.try_send(());
+            // The message is still delivered. The closed channel shows that this connection has been asked already.
+            longest.leave.close();
+        }
+        if open.all.len() >= VISITORS_MAX {
+            drop(open);
+            return None;
         }
         let (leave, left) = async_channel::bounded(1);
         open.last += 1;
-        let (number, idle_since) = (open.last, AtomicU64::new(self.now()));
+        let (number, idle_since) = (open.last, AtomicU64::new(now_ms));
         let visitor = Arc::new(Visitor { visitors: self.clone(), number, address, requests: AtomicU32::new(0), idle_since, leave });
         open.all.insert(number, Arc::downgrade(&visitor));
         *open.from.entry(Source::of(address)).or_default() += 1;
@@ -134,15 +151,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_idle_connection_makes_room_and_busy_ones_stay() {
+    fn only_a_crowded_node_closes_connections_and_only_those_that_were_idle_for_long() {
         let visitors = Visitors::new();
-        let address = |n: usize| IpAddr::from([10, 0, (n / 100) as u8, (n % 100) as u8]);
-        let mut all: Vec<_> = (0..VISITORS_IDLE_MAX).map(|n| visitors.admit(address(n)).expect("there is room")).collect();
+        let admit = |now_ms| visitors.admit_at(IpAddr::from([127, 0, 0, 1]), now_ms);
+        let leaving = |all: &[(Arc<Visitor>, Receiver<()>)]| (0..all.len()).filter(|n| all[*n].1.try_recv().is_ok()).collect::<Vec<_>>();
+        let mut all = Vec::from_iter([0, 1, 2].map(admit).into_iter().flatten());
         let _request = all[0].0.begin();
-        all.push(visitors.admit(address(VISITORS_IDLE_MAX)).expect("an idle connection makes room"));
-        let leaving: Vec<usize> = (0..all.len()).filter(|n| all[*n].1.try_recv().is_ok()).collect();
-        assert_eq!(leaving.len(), 1);
-        assert_ne!(leaving, [0], "the busy connection should not be asked to close");
+        all.extend((3..VISITORS_CROWDED).filter_map(|_| admit(60_000)));
+        assert_eq!(leaving(&all), [0; 0], "there is room");
+        for expected in [vec![1], vec![2], vec![]] {
+            all.extend(admit(60_000 + IDLE_MS - 1));
+            assert_eq!(leaving(&all), expected, "busy and new connections must stay, and each is asked only once");
+        }
+        all.extend((0..VISITORS_MAX).filter_map(|_| admit(60_000 + IDLE_MS_WHEN_FULL - 1)));
+        assert_eq!((all.len(), leaving(&all)), (VISITORS_MAX, vec![]));
+        assert!(admit(60_000 + IDLE_MS_WHEN_FULL).is_none());
+        assert_eq!(leaving(&all), [3], "a full node must make room for the next visitor");
         drop(all);
         assert_eq!(visitors.count(), 1, "a connection with a request in progress should still be counted");
     }
