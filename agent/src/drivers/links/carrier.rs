@@ -81,9 +81,12 @@ impl Carrier {
     /// # Errors
     /// The node cannot be reached, a different node answers, or the node's release is too old for links.
     pub async fn connect(keys: &Keys, node: NodeId, address: &str) -> io::Result<Carrier> {
-        let socket = dial(address).await?;
-        (&socket).write_all(&[LINK_GREETING]).await?;
-        Carrier::begin(keys, node, socket).await
+        let attempt = async || {
+            let socket = dial(address).await?;
+            (&socket).write_all(&[LINK_GREETING]).await?;
+            Carrier::begin(keys, node, socket).await
+        };
+        keys.dialing.open(node, attempt).await
     }
 
     /// Begins TLS on a connection that leads to the process on another node.
@@ -309,11 +312,21 @@ pub async fn dial(address: &str) -> io::Result<Async<TcpStream>> {
     let mut last = io::Error::new(ErrorKind::NotFound, "the name has no address");
     for address in addresses {
         match within(CONNECT, Async::<TcpStream>::connect(address)).await {
-            Ok(socket) => return Ok(socket),
+            Ok(socket) => return without_delay(socket),
             Err(error) => last = error,
         }
     }
     Err(last)
+}
+
+/// Lets a socket send each piece at once. With Nagle's algorithm, the second piece of a request would wait 40 ms for the acknowledgement of
+/// the first.
+///
+/// # Errors
+/// As setsockopt(2).
+pub fn without_delay(socket: Async<TcpStream>) -> io::Result<Async<TcpStream>> {
+    socket.get_ref().set_nodelay(true)?;
+    Ok(socket)
 }
 
 /// # Errors

@@ -2,7 +2,7 @@
 //! caller. A caller on another node arrives over a carrier, which is a reusable TLS connection between two nodes.
 
 use super::{
-    carrier::{CONNECT, Carrier, dial, within},
+    carrier::{CONNECT, Carrier, dial, within, without_delay},
     join,
     messages::{Kind, Open},
     relay, runner,
@@ -146,7 +146,7 @@ async fn dial_with(address: SocketAddr, prepare: impl FnOnce(&OwnedFd) -> io::Re
     let stream = Async::new_nonblocking(TcpStream::from(socket))?;
     stream.writable().await?;
     match stream.get_ref().take_error()? {
-        None => Ok(stream),
+        None => without_delay(stream),
         Some(error) => Err(error),
     }
 }
@@ -169,6 +169,15 @@ mod tests {
         let elsewhere = "203.0.113.9:80".parse().expect("an address");
         let refused = block_on(dial_container(elsewhere)).expect_err("no interface of this machine has this network");
         assert_eq!(refused.kind(), ErrorKind::NetworkUnreachable);
+    }
+
+    #[test]
+    fn no_connection_to_a_task_holds_back_small_pieces() {
+        let task = TcpListener::bind("127.0.0.1:0").expect("a free port");
+        let at = task.local_addr().expect("it is bound");
+        for connection in [block_on(dial_container(at)), block_on(dial_from_own_address(at)), block_on(dial(&at.to_string()))] {
+            assert!(connection.expect("the task listens").get_ref().nodelay().expect("it is a TCP socket"));
+        }
     }
 
     #[test]

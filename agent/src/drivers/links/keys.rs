@@ -1,5 +1,6 @@
 //! This node's key and certificates, for the TLS connections between the `discod links` processes of two nodes.
 
+use super::dialing::Dialing;
 use crate::drivers::pki::{KeyFiles, Trust};
 use smol::lock::Semaphore;
 use std::{
@@ -22,6 +23,7 @@ const STRANGERS_PER_ADDRESS_MAX: usize = 8;
 pub struct Keys {
     pub incoming: Semaphore,
     pub outgoing: Semaphore,
+    pub dialing: Dialing,
     strangers: RefCell<Vec<IpAddr>>,
     files: KeyFiles,
     certificate: PathBuf,
@@ -36,6 +38,7 @@ impl Keys {
         Keys {
             incoming: Semaphore::new(HANDSHAKES_MAX),
             outgoing: Semaphore::new(OWN_HANDSHAKES_MAX),
+            dialing: Dialing::default(),
             strangers: RefCell::default(),
             files: KeyFiles::new(folder),
             certificate: folder.join("node.crt"),

@@ -13,6 +13,7 @@
 
 mod buffers;
 mod carrier;
+mod dialing;
 mod entry;
 mod exit;
 mod facts;

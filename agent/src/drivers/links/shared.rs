@@ -20,6 +20,8 @@ pub const KEPT_FOR: Duration = Duration::from_secs(60);
 /// for such a carrier, and `LOOK` is the polling interval.
 const OFFERED: Duration = Duration::from_secs(3);
 const LOOK: Duration = Duration::from_millis(10);
+/// How long to wait while other connections take the offered carriers.
+const OFFERED_MAX: Duration = Duration::from_secs(60);
 /// For this long after a connection to a node has failed, that node's tasks are tried last.
 const AVOIDED: Duration = Duration::from_secs(5);
 
@@ -102,7 +104,9 @@ impl Shared {
         let begun = Instant::now();
         loop {
             let kept = self.take_kept(node);
-            if kept.is_some() || !self.gets_offers(node) || begun.elapsed() >= OFFERED {
+            // Offers come one after the other. As long as they come, one of the next is for this connection.
+            let last_offer = self.offered.borrow().get(&node).map_or(begun, |at| begun.max(*at));
+            if kept.is_some() || !self.gets_offers(node) || last_offer.elapsed() >= OFFERED || begun.elapsed() >= OFFERED_MAX {
                 return kept;
             }
             async_io::Timer::after(LOOK).await;

@@ -78,6 +78,8 @@ async fn connect(api: &Arc<Api>, start: &v1::TunnelPiece, mut input: Streaming<v
     let port = u16::try_from(start.port).map_err(|_| invalid("port", &start.port.to_string()))?;
     let place = place(api)?;
     let task = api.links.connect_inside(number, port).await.map_err(|why| refuse("not_found", format!("task {}: {why}", start.task)))?;
+    // Ignore an error: this option only improves speed.
+    let _ = task.get_ref().set_nodelay(true);
     let task = Arc::new(task);
     let to = task.clone();
     let writing = api.peers.spawner().0.spawn(async move {

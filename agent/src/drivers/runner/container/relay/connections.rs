@@ -68,6 +68,8 @@ async fn accept(listener: TcpListener, target: Target, executor: &LocalExecutor<
 async fn connect(visitor: &Async<TcpStream>, target: Target) -> io::Result<()> {
     let to = target.of(visitor.get_ref()).ok_or(io::ErrorKind::PermissionDenied)?;
     let server = Async::<TcpStream>::connect(to).await?;
+    // The programs at both ends decide whether to gather small pieces. The relay must not hold them back again.
+    visitor.get_ref().set_nodelay(true).and(server.get_ref().set_nodelay(true))?;
     try_zip(one_way(visitor, &server), one_way(&server, visitor)).await.map(drop)
 }
 
