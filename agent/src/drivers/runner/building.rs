@@ -1,13 +1,13 @@
 //! Tasks that have a process and a record, but whose program is not running yet.
 //!
 //! A program may connect to another service as soon as it starts. So the runner delays the program until the task's links (its local ports
-//! that lead to other services) are open.
+//! that lead to other services) are open. It also delays a program until the program can bind its ports.
 
 use super::{
     container,
     record::TaskFile,
     stage::Means,
-    waiting::{give_up, until_open},
+    waiting::{give_up, until_free, until_open},
 };
 use crate::{
     drivers::{
@@ -17,11 +17,15 @@ use crate::{
     model::service::ServiceSpec,
 };
 use async_channel::Receiver;
-use std::path::{Path, PathBuf};
+use std::{
+    net::SocketAddr,
+    path::{Path, PathBuf},
+};
 
+/// Each variant also has the ports that the program must wait for (see `ports::closing`).
 pub enum Building {
-    Container(container::Building),
-    Program(HeldProgram),
+    Container(container::Building, Vec<SocketAddr>),
+    Program(HeldProgram, Vec<SocketAddr>),
 }
 
 impl Building {
@@ -29,10 +33,12 @@ impl Building {
     ///
     /// # Errors
     /// A message for the user that says why the program does not run. After an error, only the task's record remains.
-    pub async fn finish(self, opened: Receiver<()>) -> Result<(), String> {
+    pub async fn finish(self, opened: Receiver<()>, must_stop: impl Fn() -> bool) -> Result<(), String> {
+        let (Building::Container(_, closing) | Building::Program(_, closing)) = &self;
+        until_free(closing, must_stop).await;
         match self {
-            Building::Container(building) => building.finish(opened).await,
-            Building::Program(program) => {
+            Building::Container(building, _) => building.finish(opened).await,
+            Building::Program(program, _) => {
                 until_open(&program.task, opened).await;
                 let release = move || {
                     let HeldProgram { child, path, mut task, means } = program;
@@ -45,7 +51,7 @@ impl Building {
     }
 }
 
-/// A program whose process is held back until the task's links are open.
+/// A program whose process is held back until the task's links are open and its ports are free.
 pub struct HeldProgram {
     pub child: HeldChild,
     pub path: PathBuf,

@@ -3,12 +3,17 @@
 //! Only the kernel knows which ports are free, so we test a port by binding it. We must then release the port, so that the task's program
 //! can bind it. Until the program does so, the port looks free although it is assigned. The caller therefore passes the ports of all
 //! running tasks in `taken`, and we never choose one of them as a new port.
+//!
+//! A closed connection keeps its port for a minute (TIME-WAIT), unless its program had set SO_REUSEADDR. Such a port is not taken, but no
+//! program can bind it yet. So the task gets the port, and its program is held back until the port is free.
 
+use super::record::TaskFile;
 use crate::model::service::PortSpec;
 use rustix::net::{self, AddressFamily, SocketFlags, SocketType};
 use std::{
     collections::{BTreeMap, BTreeSet},
-    io::{self, ErrorKind},
+    fs::File,
+    io::{self, BufRead, BufReader, ErrorKind},
     net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, ToSocketAddrs, UdpSocket},
     os::fd::OwnedFd,
     thread::sleep,
@@ -59,7 +64,9 @@ pub fn assign(
         let ip = address(spec);
         if let Some(public) = spec.public {
             match open_public(ip, public, spec.udp) {
-                Err(error) if error.kind() == ErrorKind::AddrInUse => return Err(format!("port {public} is in use on this node")),
+                Err(error) if error.kind() == ErrorKind::AddrInUse && (spec.udp || !has_only_closed((ip, public).into())) => {
+                    return Err(format!("port {public} is in use on this node"));
+                }
                 // Ignore other errors. For example, the runner may lack permission to bind this port even though the task's program is
                 // allowed to. If the program cannot bind the port either, the program reports the error.
                 Err(_) => {}
@@ -102,6 +109,55 @@ fn open_public(ip: IpAddr, port: u16, udp: bool) -> io::Result<Bound> {
     }
 }
 
+/// The TCP ports that the task's program will bind on the node at `ip`, and that closed connections still keep.
+pub fn closing(task: &TaskFile, ip: IpAddr) -> Vec<SocketAddr> {
+    // The other ports were chosen because they are free.
+    let is_fixed = |spec: &&PortSpec| !spec.udp && (spec.public.is_some() || task.image.is_some());
+    let fixed = task.order.spec.ports.iter().filter(is_fixed).filter_map(|spec| task.ports.get(&spec.port));
+    fixed.map(|port| SocketAddr::new(ip, *port)).filter(|address| is_in_use(*address) && has_only_closed(*address)).collect()
+}
+
+/// Whether the kernel refuses to bind this TCP port because another socket has it.
+pub fn is_in_use(address: SocketAddr) -> bool {
+    TcpListener::bind(address).is_err_and(|error| error.kind() == ErrorKind::AddrInUse)
+}
+
+/// Whether closed connections have this TCP port, and no program listens on it.
+fn has_only_closed(address: SocketAddr) -> bool {
+    // A busy machine has megabytes of these lines, so read them one by one.
+    let tables = ["tcp", "tcp6"].into_iter().filter_map(|name| File::open(format!("/proc/self/net/{name}")).ok());
+    only_closed(tables.flat_map(|table| BufReader::new(table).lines().map_while(Result::ok)), address)
+}
+
+/// `table`: the lines of /proc/net/tcp (proc_pid_net(5)). A socket that its program has closed has the inode 0.
+fn only_closed(table: impl Iterator<Item = String>, address: SocketAddr) -> bool {
+    const LISTEN: &str = "0A";
+    let overlaps = |ip: IpAddr| ip.is_unspecified() || address.ip().is_unspecified() || ip == address.ip();
+    let mut found = false;
+    for line in table {
+        let fields: Vec<&str> = line.split_whitespace().collect();
+        let [_, local, _, state, _, _, _, _, _, inode, ..] = fields[..] else { continue };
+        if address_in_table(local).is_some_and(|local| local.port() == address.port() && overlaps(local.ip())) {
+            if state == LISTEN {
+                return false;
+            }
+            found |= inode == "0";
+        }
+    }
+    found
+}
+
+/// The kernel prints each four bytes of an address as one number.
+fn address_in_table(text: &str) -> Option<SocketAddr> {
+    let (ip, port) = text.split_once(':')?;
+    let word = |at: usize| u32::from_str_radix(ip.get(at..at + 8)?, 16).ok().map(u32::to_ne_bytes);
+    let ip = match ip.len() {
+        8 => IpAddr::from(word(0)?),
+        _ => IpAddr::from(<[u8; 16]>::try_from([word(0)?, word(8)?, word(16)?, word(24)?].concat()).ok()?),
+    };
+    Some(SocketAddr::new(ip.to_canonical(), u16::from_str_radix(port, 16).ok()?))
+}
+
 /// Returns the IP address to bind. `host` is the name or address at which other nodes reach this node. If a local interface has that
 /// address, returns it. Otherwise returns the wildcard address.
 pub fn own_address(host: &str) -> IpAddr {
@@ -136,4 +192,28 @@ fn bind(address: SocketAddr, udp: bool) -> io::Result<OwnedFd> {
     let socket = net::socket_with(family, kind, SocketFlags::CLOEXEC, None)?;
     net::bind(&socket, &address)?;
     Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_port_is_closing_if_it_has_closed_connections_and_no_listener() {
+        let line = |local: &str, state: &str, inode: u32| format!("0: {local} 00000000:0000 {state} 0:0 00:0 0 0 0 {inode} 1");
+        let closed = line("0200007F:0050", "06", 0);
+        let cases = [
+            (vec![], false),
+            (vec![closed.clone()], true),
+            (vec![line("0000000000000000FFFF00000200007F:0050", "06", 0)], true),
+            (vec![line("0200007F:0051", "06", 0), line("0300007F:0050", "06", 0)], false),
+            (vec![line("0200007F:0050", "01", 7)], false),
+            (vec![closed.clone(), line("0300007F:0050", "0A", 7)], true),
+            (vec![closed.clone(), line("0200007F:0050", "0A", 7)], false),
+            (vec![closed, line(&format!("{}:0050", "0".repeat(32)), "0A", 7)], false),
+        ];
+        for (table, expected) in cases {
+            assert_eq!(only_closed(table.iter().cloned(), ([127, 0, 0, 2], 80).into()), expected, "{table:?}");
+        }
+    }
 }

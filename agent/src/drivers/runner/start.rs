@@ -27,6 +27,7 @@ use std::{
     env,
     ffi::CString,
     fs,
+    net::SocketAddr,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
@@ -48,8 +49,10 @@ pub fn start(node: &NodeInfo, means: &Means, request: Request, taken: &BTreeSet<
     }
     means.lease.check(&request.order.spec)?;
     if request.order.spec.container.is_some() {
-        let started = container::start(node, means, request, before, taken);
-        return started.map(|(started, building)| (started, Some(Building::Container(building))));
+        let (started, building) = container::start(node, means, request, before, taken)?;
+        let binds_on_node = started.task.order.spec.container.as_ref().is_some_and(|container| container.host_network);
+        let closing = if binds_on_node { ports::closing(&started.task, ports::own_address(&node.host)) } else { Vec::new() };
+        return Ok((started, Some(Building::Container(building, closing))));
     }
     let order = &request.order;
     let spec = &order.spec;
@@ -74,8 +77,14 @@ pub fn start(node: &NodeInfo, means: &Means, request: Request, taken: &BTreeSet<
     let started = stage.fork(&program).and_then(|child| {
         let (task, process) = stage.describe(node, request, child.pid, ports)?;
         means.tasks.write(&task).map_err(unrecorded)?;
-        let held = if task.order.spec.links.is_some() {
-            Some(Building::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }))
+        let closing = ports::closing(&task, address);
+        for port in closing.iter().map(SocketAddr::port) {
+            stage.note(&format!(
+                "closed connections keep port {port} for about a minute, so the program starts later; SO_REUSEADDR avoids this"
+            ));
+        }
+        let held = if task.order.spec.links.is_some() || !closing.is_empty() {
+            Some(Building::Program(HeldProgram { child, path, task: task.clone(), means: means.clone() }, closing))
         } else {
             child.release().map_err(|failure| words(&failure, &task.order.spec, &path))?;
             None

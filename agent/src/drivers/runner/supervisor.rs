@@ -428,7 +428,7 @@ impl Supervisor {
         let messages = self.messages.clone();
         let watch = async move {
             if let Some(building) = building {
-                let built = building.finish(opened).await;
+                let built = building.finish(opened, || !watched.wishes.is_empty()).await;
                 let failed = built.is_err();
                 let _ = messages.send(Message::Built { number, call, built }).await;
                 if failed {

@@ -1,15 +1,31 @@
-//! Delays the program of a new task until the task's links (its connections to other services) are open. Also cleans up if the program
-//! could not be started.
+//! Delays the program of a new task until the task's links (its connections to other services) are open, and its ports are free.
+//! Also cleans up if the program could not be started.
 
-use super::{record::TaskFile, stage::Means};
+use super::{ports, record::TaskFile, stage::Means};
 use crate::model::task::Exit;
 use async_channel::Receiver;
 use futures_lite::FutureExt;
-use std::{path::Path, time::Duration};
+use std::{
+    net::SocketAddr,
+    path::Path,
+    time::{Duration, Instant},
+};
 
 /// How long to wait for the links. The process `discod links` normally opens them within a fraction of a second. The limit is much longer
 /// than that, because the daemon may have to restart that process first.
 const LINKS_WITHIN: Duration = Duration::from_secs(5);
+/// How long to wait for a port that closed connections keep, and how often to try it. The kernel keeps a connection for a minute while the
+/// other side has not closed it (`tcp_fin_timeout`), and for another minute afterwards.
+const PORTS_WITHIN: Duration = Duration::from_secs(130);
+const PORTS_AGAIN: Duration = Duration::from_millis(200);
+
+/// Waits until these ports are free (see [`ports::closing`]), or until the task must stop.
+pub async fn until_free(closing: &[SocketAddr], must_stop: impl Fn() -> bool) {
+    let begun = Instant::now();
+    while closing.iter().any(|address| ports::is_in_use(*address)) && begun.elapsed() < PORTS_WITHIN && !must_stop() {
+        async_io::Timer::after(PORTS_AGAIN).await;
+    }
+}
 
 /// Waits until the task's links are open. Returns at once if it has none. `opened` receives a message when the links are open.
 pub async fn until_open(task: &TaskFile, opened: Receiver<()>) {
